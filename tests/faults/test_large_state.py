@@ -16,7 +16,7 @@ from support import large_stages
 pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.soak]
 
 WINDOWS = 1_000_000
-STALL_SECONDS, RECOVERY_SECONDS = 0.2, 10.0
+STALL_SECONDS, RECOVERY_SECONDS = 0.2, 5.0
 STATE = StateId("iot.readings", 0, 0)
 
 

@@ -3,6 +3,7 @@
 import json
 import re
 
+import pytest
 from playwright.sync_api import Page, Route, expect
 
 from support.chromium import OpenedPage
@@ -10,6 +11,9 @@ from support.fake_rows import MINUTE, NEWEST, iso
 from support.page_layout import frame_cpu_ms
 
 SENSOR = "/?view=sensors&key=sensor-0007,temperature"
+LONG_CHART = (
+    f"{SENSOR}&table=sensor_minute&from={iso(NEWEST - 70 * 1440 * MINUTE)}&to={iso(NEWEST + MINUTE)}&lines=band,p95"
+)
 # CPU time of a frame on a slow machine.
 SLOW_FRAME_MS = 100
 
@@ -91,7 +95,7 @@ def test_controls_keep_focus_while_rows_are_loading(opened: OpenedPage) -> None:
         expect(button).to_be_focused()
 
 
-def test_ten_thousand_series_scroll_smoothly(opened: OpenedPage) -> None:
+def test_list_of_ten_thousand_series_draws_only_visible_rows(opened: OpenedPage) -> None:
     page = ready(opened)
     page.get_by_role("listbox").focus()
     page.keyboard.press("End")
@@ -99,15 +103,25 @@ def test_ten_thousand_series_scroll_smoothly(opened: OpenedPage) -> None:
     expect(page.locator(".row.active")).to_have_text("sensor-4999temperature")
     expect(page.locator(".row.active")).to_have_attribute("aria-setsize", "10000")
     assert page.locator(".row").count() < 60
+
+
+@pytest.mark.soak
+def test_ten_thousand_series_scroll_smoothly(opened: OpenedPage) -> None:
+    page = ready(opened)
+    page.get_by_role("listbox").press("End")
+    expect(page.locator(".count")).to_have_text("10,000 series")
     scrolling = frame_cpu_ms(page, "document.querySelector('.virtual').scrollTop = i * 9173")
     print(f"scrolling: {scrolling:.1f} ms a frame")
     assert scrolling < SLOW_FRAME_MS
 
 
+def test_chart_loads_100000_points(opened: OpenedPage) -> None:
+    expect(ready(opened, LONG_CHART).locator(".facts").last).to_contain_text("100,801 rows")
+
+
+@pytest.mark.soak
 def test_chart_of_100000_points_is_responsive(opened: OpenedPage) -> None:
-    days = 70
-    begin, end = iso(NEWEST - days * 1440 * MINUTE), iso(NEWEST + MINUTE)
-    page = ready(opened, f"{SENSOR}&table=sensor_minute&from={begin}&to={end}&lines=band,p95")
+    page = ready(opened, LONG_CHART)
     expect(page.locator(".facts").last).to_contain_text("100,801 rows")
     box = page.locator(".u-over").first.bounding_box()
     assert box

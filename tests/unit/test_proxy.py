@@ -79,11 +79,14 @@ def test_cut_delays_data_until_it_ends(proxy: Proxy) -> None:
 
 def test_delay_applies_to_responses(proxy: Proxy) -> None:
     with connect(proxy) as client:
-        proxy.delay(0.2)
-        begun = time.monotonic()
+        proxy.delay(0.1)
         client.sendall(b"ping")
         assert client.recv(4) == b"ping"
-        assert time.monotonic() - begun >= 0.2
+        proxy.delay(3600)
+        client.sendall(b"ping")
+        client.settimeout(0.3)
+        with pytest.raises(TimeoutError):
+            client.recv(4)
 
 
 def test_reset_closes_connections_and_allows_new_ones(proxy: Proxy) -> None:
