@@ -20,6 +20,8 @@ from fluvial.stream_apps.warm_up import compile_all
 
 HERE = Path(__file__).resolve().parent
 FEW_KEYS, MANY_KEYS, LONG_LOG = Input(), Input(sensors=100_000), Input(length=10)
+# Long enough for windows to close and for several checkpoints.
+MANY_KEYS_LONG = Input(sensors=100_000, length=4)
 PARTITIONS = FEW_KEYS.partitions
 READING = str(SCHEMA_DIR / "iot.SensorReading.avsc")
 # Shares of the input topic, so that slow and fast systems take about the same time.
@@ -206,9 +208,16 @@ def _state(bench: Bench, name: str) -> str:
 
 
 CASES: Mapping[str, Callable[[Bench], Result]] = {
+    # Each Flink case follows the worker's, because the speed of shared machines drifts.
     "worker-1k": partial(worker, "worker-1k", FEW_KEYS),
-    "worker-100k": partial(worker, "worker-100k", MANY_KEYS),
+    "flink": partial(flink, "flink", FEW_KEYS),
     "worker-long": partial(worker, "worker-long", LONG_LOG),
+    "flink-long": partial(flink, "flink-long", LONG_LOG),
+    "worker-100k": partial(worker, "worker-100k", MANY_KEYS),
+    "flink-100k": partial(flink, "flink-100k", MANY_KEYS),
+    "flink-rocksdb-100k": partial(flink, "flink-rocksdb-100k", MANY_KEYS, backend="rocksdb"),
+    "worker-100k-long": partial(worker, "worker-100k-long", MANY_KEYS_LONG),
+    "flink-100k-long": partial(flink, "flink-100k-long", MANY_KEYS_LONG),
     "worker-2-processes": partial(worker, "worker-2-processes", FEW_KEYS, members=2),
     "faust": stock_faust,
     "quix": quix_streams,
@@ -216,10 +225,6 @@ CASES: Mapping[str, Callable[[Bench], Result]] = {
     "pathway": pathway,
     "csp": csp,
     "kafka-streams": kafka_streams,
-    "flink": partial(flink, "flink", FEW_KEYS),
-    "flink-100k": partial(flink, "flink-100k", MANY_KEYS),
-    "flink-long": partial(flink, "flink-long", LONG_LOG),
-    "flink-rocksdb-100k": partial(flink, "flink-rocksdb-100k", MANY_KEYS, backend="rocksdb"),
     "raw-consume": raw_consume,
     "import-csv": import_csv,
     "import-parquet": import_parquet,

@@ -127,7 +127,7 @@ async def fill(settings: Settings, catalog: Catalog, topic: str, events: int, so
 
 def _json(columns: dict[str, Column]) -> Spans:
     [batch] = result_table(columns).to_batches()
-    return spans_from_strings(json_rows(batch))
+    return spans_from_strings(json_rows(batch).to_pylist())
 
 
 @cache

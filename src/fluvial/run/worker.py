@@ -1,5 +1,7 @@
 """``fluvial worker`` as a process: codecs and topics; and the app that ``faust -A fluvial.stream_apps worker`` finds."""
 
+import ctypes
+import platform
 from functools import cache
 
 from fluvial.logs import set_up_logging
@@ -23,6 +25,8 @@ from fluvial.transport.admin import partition_counts
 from fluvial.transport.app import BatchApp
 from fluvial.transport.erased import NOTHING_ERASED, read_erased
 from fluvial.transport.gaps import AcceptedGaps
+
+M_ARENA_MAX = -8  # from malloc.h
 
 
 async def run_worker(settings: Settings, catalog: Catalog, from_available: AcceptedGaps) -> None:
@@ -57,6 +61,7 @@ def build_worker(
         SchemaError: a schema is not registered.
         PipelineError: the settings name an unknown pipeline.
     """
+    _use_one_heap()
     plans = plan_topics(select_pipelines(catalog.pipelines, settings.worker.pipelines), catalog.alerts)
     rekeyed = {
         r.topic for plan in plans.values() for r in (*plan.rekeys, *(r for f in plan.forwards.values() for r in f))
@@ -81,6 +86,12 @@ def build_worker(
         traces=traces,
         erased=erased,
     )
+
+
+def _use_one_heap() -> None:
+    """Let new threads share a heap. By default, glibc keeps the freed memory of batches separately for each thread."""
+    if platform.libc_ver()[0] == "glibc":
+        ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
 
 
 def _encoders(plans: dict[str, TopicPlan], rekeyed: set[str], catalog: Catalog, registry: Registry) -> TopicEncoders:
