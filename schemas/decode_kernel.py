@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.compiling import allocating, inlined, kernel
+from fluvial.compiling import allocating, inlined, kernel, load_word, non_negative
 from fluvial.records import F64, I64, U8, Mask
 
 WIDTH = 4
@@ -68,6 +68,7 @@ MAX_LOOPS = 16
 
 NO_VALUE, NO_MAGIC, TOO_SHORT = -1, -2, -3
 FRAME = 5
+_HIGH_BITS = np.uint64(0x8080808080808080)
 
 
 @allocating
@@ -88,7 +89,7 @@ def frame_ids(buffer: U8, start: I64, length: I64) -> I64:
     return ids
 
 
-@kernel
+@inlined
 def _long_varint(buffer, at, end):
     value = np.int64(0)
     shift = 0
@@ -115,25 +116,8 @@ def _varint(buffer, at, end):
 
 
 @inlined
-def _u64(buffer, at):
-    low = (
-        np.uint64(buffer[np.uint64(at)])
-        | (np.uint64(buffer[np.uint64(at + 1)]) << np.uint64(8))
-        | (np.uint64(buffer[np.uint64(at + 2)]) << np.uint64(16))
-        | (np.uint64(buffer[np.uint64(at + 3)]) << np.uint64(24))
-    )
-    high = (
-        np.uint64(buffer[np.uint64(at + 4)])
-        | (np.uint64(buffer[np.uint64(at + 5)]) << np.uint64(8))
-        | (np.uint64(buffer[np.uint64(at + 6)]) << np.uint64(16))
-        | (np.uint64(buffer[np.uint64(at + 7)]) << np.uint64(24))
-    )
-    return low | (high << np.uint64(32))
-
-
-@inlined
 def _double(buffer, at):
-    return np.uint64(_u64(buffer, at)).view(np.float64)
+    return np.uint64(load_word(buffer, at, 0)).view(np.float64)
 
 
 @inlined
@@ -149,18 +133,15 @@ def _float(buffer, at):
 
 @inlined
 def _is_ascii(buffer, at, end):
-    seen = np.uint64(0)
+    """Whether bytes are certainly ASCII. At the end of the buffer, the answer may be no although they are."""
+    if end + 8 > len(buffer):
+        return False
     while end - at >= 8:
-        seen |= _u64(buffer, at)
+        if load_word(buffer, at, 0) & _HIGH_BITS:
+            return False
         at += 8
-    if at < end:
-        if at + 8 <= len(buffer):
-            # The string's last bytes and some that follow, which are shifted out.
-            seen |= _u64(buffer, at) << np.uint64(8 * (8 - (end - at)))
-        else:
-            for i in range(at, end):
-                seen |= np.uint64(buffer[np.uint64(i)])
-    return seen & np.uint64(0x8080808080808080) == np.uint64(0)
+    rest = (np.uint64(1) << np.uint64(8 * (end - at))) - np.uint64(1)
+    return not load_word(buffer, at, 0) & rest & _HIGH_BITS
 
 
 @inlined
@@ -245,7 +226,8 @@ def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_
     n_strings = string_offsets.shape[0]
     n_doubles = double_offsets.shape[0]
     remaining, block_end = loops_scratch[0], loops_scratch[1]
-    for row in range(first, n):
+    for i in range(first, n):
+        row = non_negative(i)
         for s in range(n_strings):
             used = string_offsets[s, row]
             if used + length[row] + extra_items > string_start.shape[1]:
@@ -266,7 +248,7 @@ def decode(buffer, start, length, entry, code, constants_at, extra_items, loops_
             pc = -1
         while pc >= 0:
             op = code[pc]
-            a = code[pc + 1]
+            a = non_negative(code[np.uint64(pc + 1)])
             if op == LONG:
                 value, at = _varint(buffer, at, end)
                 if at < 0:

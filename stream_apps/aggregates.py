@@ -36,6 +36,15 @@ def bucket_of(v):
     return np.int64(ZERO_BUCKET)
 
 
+@allocating
+def buckets_of(values):
+    """Return the bucket of each value. In a loop of their own, the processor computes several logarithms at once."""
+    buckets = np.empty(len(values), np.int64)
+    for i in range(len(values)):
+        buckets[i] = bucket_of(values[i])
+    return buckets
+
+
 @kernel
 def bucket_value(b):
     """Return the value that represents bucket b: 2 γ^i / (γ + 1) with its sign."""
@@ -148,21 +157,27 @@ def deviation(shifted_sum, shifted_squares, n):
 
 @allocating
 def _quantiles(first, size, entries, n, arena):
-    buckets, counts = np.empty(8 * entries, np.int64), np.empty(8 * entries, np.int64)
-    used = 0
+    scratch = np.empty((2, 9 * entries), np.int64)
+    groups, packed, buckets, counts = scratch[0], scratch[1], scratch[0, entries:], scratch[1, entries:]
+    n_groups, overflows = 0, 0
     for place in range(first, first + (1 << size)):
         key = arena[place].key
         if key >= 0 and key & ENTRY_KIND == SKETCH_BUCKET:
-            buckets[used] = key
-            counts[used] = arena[place].value
-            used += 1
+            buckets[overflows], counts[overflows] = key, arena[place].value
+            overflows += 1
         elif key >= 0 and key & ENTRY_KIND == SKETCH_GROUP:
-            for j in range(8):
-                buckets[used] = (key & ~ENTRY_KIND) << 3 | j
-                counts[used] = arena[place].value >> 8 * j & 255
-                used += counts[used] > 0
-    buckets, counts = buckets[:used], counts[:used]
-    sort_by(buckets, counts)
+            groups[n_groups], packed[n_groups] = key & ~ENTRY_KIND, arena[place].value
+            n_groups += 1
+    sort_by(groups[:n_groups], packed)
+    used = overflows
+    for group in range(n_groups):
+        for j in range(8):
+            count = packed[group] >> 8 * j & 255
+            buckets[used], counts[used] = groups[group] << 3 | j, count
+            used += count > 0
+    buckets = buckets[:used]
+    if overflows:
+        sort_by(buckets, counts)
     return quantile(buckets, counts, n, 0.5), quantile(buckets, counts, n, 0.95), quantile(buckets, counts, n, 0.99)
 
 

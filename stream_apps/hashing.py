@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.compiling import allocating, inlined, kernel, load_word, prefetch
+from fluvial.compiling import allocating, inlined, kernel, load_word, non_negative, prefetch
 from fluvial.records import I64, Spans
 from fluvial.schemas.columns import read_only
-from fluvial.stream_apps.layout import Names
+from fluvial.stream_apps.layout import CACHED_KEYS, Names
 
 _P1 = np.uint64(0x9E3779B185EBCA87)
 _P2 = np.uint64(0xC2B2AE3D27D4EB4F)
@@ -127,8 +127,9 @@ def _prefix(b, a, n):
     if a + 8 <= len(b):
         return load_word(b, a, 0) & (~np.uint64(0) >> np.uint64(64 - 8 * min(n, 8)))
     word = np.uint64(0)
-    for j in range(n):
-        word |= np.uint64(b[a + j]) << np.uint64(8 * j)
+    while n > 0:
+        n -= 1
+        word = word << np.uint64(8) | np.uint64(b[a + n])
     return word
 
 
@@ -156,8 +157,8 @@ def _hash_rows(columns: Sequence[Spans]) -> I64:
 @inlined
 def _same(b, start, length, i, arena, at, x):
     for f in range(len(start)):
-        a, n, c = start[f, i], length[f, i], at[x * len(start) + f]
-        if at[x * len(start) + f + 1] - c != n:
+        a, n, c = start[f, i], length[f, i], at[non_negative(x * len(start) + f)]
+        if at[non_negative(x * len(start) + f + 1)] - c != n:
             return False
         while n > 0:
             if _prefix(b, a, n) != _prefix(arena, c, n):
@@ -169,9 +170,10 @@ def _same(b, start, length, i, arena, at, x):
 @kernel
 def _intern(b, start, length, first, out, table, arena, at, n):
     """Replace the hashes in ``out`` by ids from row ``first`` on; return (rows done, ids now). Stops when an array is full."""
-    fields, mask = len(start), len(table) - 1
-    for i in range(first, len(out)):
-        if i + _AHEAD_ENTRY < len(out):
+    fields, mask = len(start), non_negative(len(table) - 1)
+    for row in range(first, len(out)):
+        i = non_negative(row)
+        if n > CACHED_KEYS and i + _AHEAD_ENTRY < len(out):
             prefetch(table, out[i + _AHEAD_ENTRY] & mask, 0)
             prefetch(at, min(table[out[i + _AHEAD_POSITION] & mask] & _ID_MASK, n) * fields, 0)
             prefetch(arena, at[min(table[out[i + _AHEAD_BYTES] & mask] & _ID_MASK, n) * fields], 0)

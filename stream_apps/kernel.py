@@ -8,13 +8,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.compiling import inlined, internal, kernel, prefetch
+from fluvial.compiling import inlined, internal, kernel, non_negative, prefetch
 from fluvial.records import I64
-from fluvial.stream_apps.aggregates import bucket_of, emit, mix, register_of
+from fluvial.stream_apps.aggregates import emit, mix, register_of
 from fluvial.stream_apps.clock import advance, append, link_sibling, see, unlink
 from fluvial.stream_apps.layout import (
     ARENA,
     BY_KEY,
+    CACHED_KEYS,
     ENDS,
     EVENT,
     FILTERED,
@@ -77,8 +78,10 @@ def fold(records, first, config, arrays, out, names):
     cover = config.size // config.hop
     state.rows = 0
     state.need = NOTHING
-    for i in range(first, len(records.time)):
-        _prefetch(i, records, arrays)
+    for record in range(first, len(records.time)):
+        i = non_negative(record)
+        if len(keys) > CACHED_KEYS:
+            _prefetch(i, records, arrays)
         if state.free < cover:
             state.need = WINDOWS
             return i
@@ -114,7 +117,7 @@ def fold(records, first, config, arrays, out, names):
             else:
                 state.ticks += 1
             continue
-        key = records.key[i]
+        key = non_negative(records.key[i])
         if state.resume == 0:
             link_sibling(key, records.record_key[i], keys, arrays.record_keys)
             if by_key:
@@ -193,7 +196,7 @@ def _places_needed(key, newest, closed_through, config, arrays):
 @inlined
 def _add(i, newest, closed_through, records, config, arrays, out, names):
     """Add an event to its windows that are not closed, and count it; return whether any of them aggregated it."""
-    state, key, time = arrays.state[0], records.key[i], records.time[i]
+    state, key, time = arrays.state[0], non_negative(records.key[i]), records.time[i]
     a, b = records.identity_a[i], records.identity_b[i]
     is_identified = config.identified and (a != NO_TIME or b != NO_TIME)
     is_aggregated, is_duplicate = False, False
@@ -201,7 +204,7 @@ def _add(i, newest, closed_through, records, config, arrays, out, names):
     while start > newest - config.size and start + config.size > closed_through:
         window = _find(key, start, arrays)
         if window < 0:
-            window = _open(key, start, time, config, arrays)
+            window = non_negative(_open(key, start, time, config, arrays))
         arrays.keys[key].current = window
         w = arrays.windows[window]
         if is_identified and is_repeated(w, a, b, time, state, arrays.regions, arrays.arena):
@@ -259,7 +262,7 @@ def _aggregate(window, i, records, config, arrays):
     total.shifted_squares += shifted * shifted
     state, regions, arena = arrays.state[0], arrays.regions, arrays.arena
     if config.quantiles:
-        count_bucket(w, bucket_of(value), state, regions, arena)
+        count_bucket(w, records.bucket[i], state, regions, arena)
     if config.distinct and records.distinct[i] != np.uint64(0):
         register, rank = register_of(records.distinct[i])
         place = entry(w, REGISTER | register, state, regions, arena)

@@ -120,7 +120,7 @@ class Records(NamedTuple):
     ``kind`` uint8 (`EVENT` …), ``time`` epoch ms, ``key`` and ``record_key`` dense ids (−1: none), ``identity_a`` and
     ``identity_b`` two words that are equal for repeated events (both `NO_TIME`: no identity), ``distinct`` uint64 hashes
     (0: null), ``item`` ids of the top-k field (−1: null), ``upstream`` the partition that a tick is of (−1: not known).
-    ``distinct`` and ``item`` are empty if the pipeline has no such field.
+    ``distinct`` and ``item`` are empty if the pipeline has no such field, ``bucket`` (of each value) if it has no quantiles.
     """
 
     kind: U8
@@ -131,6 +131,7 @@ class Records(NamedTuple):
     identity_a: I64
     identity_b: I64
     value: F64
+    bucket: I64
     distinct: NDArray[np.uint64]
     item: I64
     upstream: I64
@@ -153,6 +154,8 @@ class Names(NamedTuple):
 
 
 FEWEST_KEYS = 256
+# The state of this many keys stays in the processor's cache, so prefetching would only cost time.
+CACHED_KEYS = 1_024
 
 
 def power_of_two(n: int) -> int:

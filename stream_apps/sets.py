@@ -115,7 +115,11 @@ def entry(w, key, state, regions, arena):
 @inlined
 def count_bucket(w, bucket, state, regions, arena):
     """Count a value in a bucket of a window's sketch. This adds at most one entry."""
-    group, shift = arena[entry(w, SKETCH_GROUP | bucket >> 3, state, regions, arena)], 8 * (bucket & 7)
+    key = SKETCH_GROUP | bucket >> 3
+    place = find_entry(key, w.entries, (1 << w.entries_class) - 1, arena)
+    if arena[place].key != key:  # the call is expensive, and rarely needed
+        place = entry(w, key, state, regions, arena)
+    group, shift = arena[place], 8 * (bucket & 7)
     count = group.value >> shift & 255
     group.value ^= (count ^ (count + 1) & 255) << shift
     if count == 255:

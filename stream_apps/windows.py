@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from fluvial.errors import PipelineError
 from fluvial.records import F64, I64, Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
 from fluvial.schemas.declarations import UPSTREAM_IDENTITY, Hopping, Pipeline, Session
+from fluvial.stream_apps.aggregates import buckets_of
 from fluvial.stream_apps.hashing import Interner, hash_spans
 from fluvial.stream_apps.kernel import WindowArrays, emit_early, fold, rebuild_table
 from fluvial.stream_apps.layout import (
@@ -264,9 +265,11 @@ class Aggregation:
             spans = _column(columns, p.distinct, p, Spans)
             distinct = np.where(spans.length >= 0, hash_spans(spans), np.uint64(0))
         item = self._items.ids([of_events(p.top)]) if p.top is not None else np.empty(0, np.int64)
+        value = numeric(columns, p)
+        bucket = buckets_of(value) if self.windows.config.quantiles else np.empty(0, np.int64)
         return Records(
             kind=batch.kind, offset=batch.offset, time=time, key=key, record_key=self._record_key_ids(batch, key, known),
-            identity_a=a, identity_b=b, value=numeric(columns, p), distinct=distinct, item=item, upstream=batch.upstream,
+            identity_a=a, identity_b=b, value=value, bucket=bucket, distinct=distinct, item=item, upstream=batch.upstream,
         )  # fmt: skip
 
     def _record_key_ids(self, batch: StageBatch, key: I64, known: int) -> I64:

@@ -40,7 +40,7 @@ UNFINISHED_BATCHES, UNFINISHED_BYTES, BUFFERED_BATCHES = 64, 8 << 20, 2
 # librdkafka sends a request per partition. With many partitions, rows wait longer, so that requests are not tiny.
 LINGER_MS_PER_PARTITION, MAX_LINGER_MS = 3, 200
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
-FETCH_BYTES = 1536 << 10
+FETCH_BYTES = 2 << 20
 REGISTRY_RETRY_SECONDS = 5.0
 # Part of the time for a rebalance that checkpoints may take.
 HAND_OVER_SHARE = 0.8

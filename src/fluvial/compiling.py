@@ -97,6 +97,16 @@ def leading_zeros(typingctx, word):
     return types.int64(types.uint64), codegen
 
 
+@intrinsic
+def non_negative(typingctx, index):
+    """Return an index that cannot be negative. The compiler then omits the code for indices that count from the end."""
+
+    def codegen(context, builder, signature, args):
+        return builder.and_(args[0], args[0].type((1 << 63) - 1))
+
+    return types.int64(types.int64), codegen
+
+
 def kernel_sources() -> list[Path]:
     """Return the files that determine the behaviour of the kernels."""
     folders = {Path(p) for name in FOLDERS if (s := find_spec(name)) for p in s.submodule_search_locations or ()}

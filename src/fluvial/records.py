@@ -48,12 +48,10 @@ class Spans:
         """Return all strings as bytes."""
         if len(self) == 0:
             return []
-        start, end = self.start.tolist(), (self.start + self.length).tolist()
-        low, high = min(start), max(max(end), 0)
-        text = self.buffer[low:high].tobytes()
-        if int(self.length.min()) >= 0:
-            return [text[a - low : b - low] for a, b in zip(start, end, strict=True)]
-        return [text[a - low : b - low] if b >= a else None for a, b in zip(start, end, strict=True)]
+        low, end = self.start.min(), self.start + self.length
+        text = self.buffer[low : end.max(initial=0)].tobytes()
+        bounds = zip((self.start - low).tolist(), (end - low).tolist(), strict=True)
+        return [text[a:b] if b >= a else None for a, b in bounds]
 
     def take(self, rows: I64 | Mask) -> "Spans":
         """Return the strings at the given row numbers (or where the mask is true), sharing the buffer."""

@@ -95,7 +95,7 @@ class FetchOptions:
     @property
     def request_bytes(self) -> int:
         """The limit of a response. It is copied several times, so it must not grow with the number of partitions."""
-        return 4 * self.partition_bytes
+        return 2 * self.partition_bytes
 
 
 class MemberId:

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from typing import Any
 
 import cramjam
+import google_crc32c
 import numpy as np
-from aiokafka.record.util import calc_crc32c
 
 from fluvial.compiling import allocating, inlined, kernel
 from fluvial.errors import CorruptRecordBatchError
@@ -195,10 +195,9 @@ _CRC_FROM = 21
 
 def verify(raw: bytes, headers: BatchHeaders) -> int | None:
     """Return the index of the first batch whose CRC-32C does not match its bytes, None when all do."""
-    view = memoryview(raw)
     rows = zip(headers.start.tolist(), headers.end.tolist(), headers.crc.tolist(), strict=True)
     for i, (start, end, crc) in enumerate(rows):
-        if calc_crc32c(view[start + _CRC_FROM : end]) != crc:
+        if google_crc32c.value(raw[start + _CRC_FROM : end]) != crc:
             return i
     return None
 
@@ -230,7 +229,8 @@ def inflate(raw: bytes, headers: BatchHeaders, chosen: I64) -> tuple[U8, I64]:
                     hint="to skip it, move the group's committed offset past it",
                 ) from None
         bounds[i + 1] = at
-    return out[:at], bounds
+    out.resize(at, refcheck=False)  # frees the unused end; no views of it are left
+    return out, bounds
 
 
 def _append(out: U8, at: int, payload: memoryview, codec: int) -> tuple[U8, int]:
@@ -343,13 +343,13 @@ def _unparsable(headers: BatchHeaders, chosen: I64, i: int) -> CorruptRecordBatc
 @inlined
 def _varint(buffer: U8, at: int, end: int) -> tuple[np.int64, int]:
     """Return a zigzag varint and the position after it; position −1 when it runs past ``end`` or 64 bits."""
-    if at < end and buffer[at] < 0x80:
-        b = np.int64(buffer[at])
+    if at < end and buffer[np.uint64(at)] < 0x80:
+        b = np.int64(buffer[np.uint64(at)])
         return (b >> 1) ^ -(b & 1), at + 1
     value = np.uint64(0)
     shift = np.uint64(0)
     while at < end:
-        byte = np.uint64(buffer[at])
+        byte = np.uint64(buffer[np.uint64(at)])
         at += 1
         value |= (byte & np.uint64(0x7F)) << shift
         if byte < np.uint64(0x80):
@@ -369,7 +369,7 @@ def _span(buffer: U8, at: int, end: int) -> tuple[np.int64, int]:
     return length, at
 
 
-@kernel
+@inlined
 def _headers_end(buffer: U8, at: int, end: int) -> int:
     """Return the end of a record's header section, −1 when it runs past ``end``."""
     count, at = _varint(buffer, at, end)
