@@ -51,8 +51,8 @@ test: $(VENV)/.wheel ## all tests; they start their own servers. PROCESSES=1: on
 	$(BIN)/fluvial compile & $(BIN)/pytest -qq --collect-only >/dev/null; $(BIN)/pytest -qq $(OTHER_KERNELS) >/dev/null; wait
 	$(BIN)/pytest -n $(PROCESSES)
 
-unit: $(VENV)/.wheel ## tests without servers
-	$(BIN)/pytest -q -n 2 tests/unit tests/contract
+unit: $(VENV)/.wheel ## quick tests without servers, with few random examples
+	$(BIN)/pytest -q -n 3 -m 'not slow and not soak' --hypothesis-profile quick tests/unit tests/contract
 
 integration: $(VENV)/.wheel ## tests with real servers
 	$(BIN)/pytest -q tests/integration tests/faults

@@ -35,6 +35,7 @@ def promtool(*arguments: str) -> None:
     ],
     ids=["rules", "config", "tests"],
 )
+@pytest.mark.slow
 def test_promtool_accepts_the_rules(arguments: tuple[str, ...]) -> None:
     promtool(*arguments)
 

@@ -70,6 +70,7 @@ async def test_html_documentation_has_no_scripts_or_external_resources() -> None
     assert "expired-cursor" in page.text
 
 
+@pytest.mark.slow
 def test_responses_match_the_document(schema: Any) -> None:
     from support.openapi import API, Case, check_operations
 

@@ -38,6 +38,8 @@ from support.hdfs import hdfs_server
 from support.object_store import ObjectServer, azure_is_installed, azure_server, gcs_server, s3_server
 from support.record_batches import Rec, build
 
+pytestmark = pytest.mark.slow
+
 TOPIC = "iot.readings"
 TESTS = Path(__file__).parent.parent
 DAY = 86_400_000

@@ -104,6 +104,7 @@ def tls(authority: Authority, tmp_path: Path) -> ssl.SSLContext:
         ({"ssl_verify": "chain", "ssl_certificate_location": None, "ssl_key_location": None}, "rejected"),
     ],
 )
+@pytest.mark.slow
 def test_certificates_of_nodes_and_clients(
     authority: Authority, tls: ssl.SSLContext, changes: dict[str, str], result: str
 ) -> None:

@@ -17,6 +17,8 @@ from fluvial.client import AsyncClient, Client, OutboxError, OutboxFullError, se
 from fluvial.errors import SettingsError
 from support.gateway import FakeGateway, fake_gateway
 
+pytestmark = pytest.mark.slow
+
 AWAY = "http://127.0.0.1:9"  # the discard port: nothing listens
 
 

@@ -17,6 +17,8 @@ from fluvial.client import AsyncClient, Client, clients, sender
 from support.gateway import FakeGateway, fake_gateway
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 TESTS = Path(__file__).parents[1]
 PROBLEM = "urn:fluvial:problem:invalid"
 

@@ -125,6 +125,7 @@ def test_node_is_started_again_if_its_ring_responds_late(cluster: LocalCluster, 
     assert all(s.running for s in cluster.status())
 
 
+@pytest.mark.slow
 def test_timeout_of_a_start_reports_the_reason(cluster: LocalCluster, fake: FakeServers) -> None:
     fake.commands["registry"] = "echo warming up; exec sleep 120"
     fake.ready_seconds["registry"] = 2.0  # time to write its line

@@ -21,6 +21,8 @@ from fluvial.stream_apps.plan import load_catalog
 from fluvial.transport.connection import aiokafka_config, librdkafka_config
 from support.commands import Commands
 
+pytestmark = pytest.mark.slow
+
 SERVERS = {
     "kafka": {"brokers": "127.0.0.1:9092"}, "registry": {"url": "https://127.0.0.1:8081"}, "cassandra": {"port": 9042},
 }  # fmt: skip

@@ -24,6 +24,8 @@ from support.feeds import MemoryCursors, deletions, feeder, published, run_until
 from support.gateway_ingest import POSTS, HeldPublisher
 from support.transport import eventually
 
+pytestmark = pytest.mark.slow
+
 POST = {"author_id": "a", "network": "n", "event_time": 1_700_000_000_000, "text": "x"}
 
 

@@ -22,6 +22,8 @@ from support.feed_servers import (
 from support.feeds import MemoryCursors, feeder, published, run_until
 from support.gateway_ingest import POSTS, HeldPublisher
 
+pytestmark = pytest.mark.slow
+
 HARMS: list[tuple[int, FeedFault]] = [
     (60, "reset"), (0, "stall"), (90, "half"), (150, "stall"), (50, "end"), (0, "reset"), (0, "serve"),
 ]  # fmt: skip

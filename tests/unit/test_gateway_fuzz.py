@@ -13,6 +13,8 @@ from fluvial.producers.gateway.bodies import parse_body
 from support.gateway_decoders import DECODERS, VALIDATORS, seeds
 from support.gateway_ingest import NOW_MS
 
+pytestmark = pytest.mark.slow
+
 texts = st.text(max_size=8) | st.sampled_from(["s1", "t", "2026-03-01T12:00:00Z", "\x00", "𝔘" * 3])
 numbers = st.integers() | st.floats() | st.sampled_from([2**63, -(2**63) - 1, 10**400, 1e308, -0.0, NOW_MS, 2**28])
 names = texts | st.sampled_from(

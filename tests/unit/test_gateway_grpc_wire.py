@@ -22,6 +22,8 @@ from support.gateway_endpoints import channel, endpoints
 from support.gateway_ingest import NOW_MS, HeldPublisher, ingest_service
 from support.transport import eventually
 
+pytestmark = pytest.mark.slow
+
 KEY = (("authorization", "Bearer all"),)
 READING = pb.SensorReading(sensor_id="s", metric="t", event_time_ms=NOW_MS, value=1.0)
 

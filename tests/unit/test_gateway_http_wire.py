@@ -15,6 +15,8 @@ from support.gateway_endpoints import Endpoints, endpoints
 from support.gateway_ingest import reading
 from support.transport import eventually
 
+pytestmark = pytest.mark.slow
+
 EVENTS = "/v1/topics/iot.readings/events"
 Pipe = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 

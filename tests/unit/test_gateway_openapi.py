@@ -8,6 +8,8 @@ from fluvial.producers.gateway.http_app import http_app
 from fluvial.web.keys import Grant
 from support.gateway_ingest import HeldPublisher, ingest_service
 
+pytestmark = pytest.mark.slow
+
 GRANTS = {"Bearer all": Grant("all"), "Bearer readings": Grant("readings", ("iot.readings",))}
 EVENTS = "/v1/topics/{topic}/events"
 

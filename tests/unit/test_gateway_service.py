@@ -74,6 +74,7 @@ async def client(gateway: Running) -> AsyncIterator[httpx.AsyncClient]:
         yield http
 
 
+@pytest.mark.slow
 async def test_gateway_stops_promptly_while_kafka_is_unavailable(gateway: Running) -> None:
     async with client(gateway) as http:
         waiting = asyncio.create_task(

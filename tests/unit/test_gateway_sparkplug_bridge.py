@@ -25,6 +25,8 @@ from support.mosquitto import Mosquitto
 from support.proxy import Proxy
 from support.transport import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def broker(tmp_path: Path) -> Iterator[Mosquitto]:

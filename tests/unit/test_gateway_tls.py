@@ -21,6 +21,8 @@ from support.gateway_endpoints import Authority, channel, endpoints
 from support.gateway_ingest import NOW_MS, reading
 from support.programs import FLUVIAL
 
+pytestmark = pytest.mark.slow
+
 EVENTS = "/v1/topics/iot.readings/events"
 KEY = (("authorization", "Bearer all"),)
 

@@ -10,6 +10,8 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 from fluvial.transport.admin import CommittedOffsets, GroupPosition, GroupProgress
 from support.mock_kafka import MockKafka, mock_kafka
 
+pytestmark = pytest.mark.slow
+
 TOPIC, GROUP = "fluvial.sensor-minute", "fluvial-sink"
 OFFSET_FETCH = 9
 

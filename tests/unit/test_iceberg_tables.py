@@ -16,6 +16,8 @@ from fluvial.records import Mask, RecordColumns
 from fluvial.transport.record_batches import parse, walk
 from support.record_batches import Rec, build
 
+pytestmark = pytest.mark.slow
+
 if TYPE_CHECKING:  # these imports take a second
     from pyiceberg.catalog import Catalog
 

@@ -86,6 +86,7 @@ from fluvial.run import importing
         ),
     ],
 )  # fmt: skip
+@pytest.mark.slow
 def test_suggested_command_imports_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, text: str, options: str, events: int
 ) -> None:

@@ -14,6 +14,8 @@ from fluvial.schemas.alert_rules import ALERTS_TOPIC
 from fluvial.settings import AlertSettings
 from support.mock_kafka import MockKafka, mock_kafka
 
+pytestmark = pytest.mark.slow
+
 NOT_COORDINATOR = 16
 SETTINGS = AlertSettings(webhook_url="http://here")
 # The mock cluster keeps about 5 MB per partition.

@@ -15,6 +15,8 @@ from fluvial.oracle.from_kafka import decode, parse, run_oracle
 from fluvial.oracle.oracle import Record
 from fluvial.schemas.declarations import Pipeline, Table, Tumbling
 
+pytestmark = pytest.mark.slow
+
 READING = {
     "type": "record",
     "name": "Reading",

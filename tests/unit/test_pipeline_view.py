@@ -55,6 +55,7 @@ def test_json_contains_times_in_rfc_3339() -> None:
     assert [m["watermark"] for m in document["watermarks"]] == ["1970-01-01T00:00:00.000Z", None, None]
 
 
+@pytest.mark.slow
 def test_hanging_cassandra_is_reported_as_down(monkeypatch: pytest.MonkeyPatch) -> None:
     """The driver itself considers such a node as up for 20 seconds."""
 

@@ -10,6 +10,8 @@ import pytest
 from fluvial.arrow import UTC_MS
 from fluvial.plotting import COLOURS, PlotError, draw_image
 
+pytestmark = pytest.mark.slow
+
 MINUTE = 60_000
 NOON = 1_772_366_400_000
 

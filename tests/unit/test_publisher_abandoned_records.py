@@ -14,6 +14,8 @@ from fluvial.transport.publisher import Publisher
 from fluvial.web.keys import ANONYMOUS
 from support.gateway_ingest import READINGS, ingest_service, reading
 
+pytestmark = pytest.mark.slow
+
 
 async def test_unsent_records_do_not_delay_the_shutdown() -> None:
     publisher = Publisher(KafkaSettings(brokers="127.0.0.1:1"), max_in_flight=10)

@@ -14,6 +14,8 @@ from fluvial.transport.publisher import Delivery, DeliveryChunk, ProducerRecord,
 from fluvial.transport.record_batches import TICK_HEADER
 from support.mock_kafka import MockKafka, mock_kafka
 
+pytestmark = pytest.mark.slow
+
 TOPIC = "posts-by-hashtag"
 TICK = ProducerRecord(None, None, ((TICK_HEADER, b"1700000000000"),), partition=0)
 

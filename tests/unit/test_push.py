@@ -14,6 +14,8 @@ from support.programs import FLUVIAL
 from support.unreachable import closed_port
 from support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def gateway() -> Iterator[FakeGateway]:

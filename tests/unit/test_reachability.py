@@ -52,6 +52,7 @@ def test_servers_that_answer_are_reached(opened: ExitStack) -> None:
     assert reasons(at(kafka=ports[0], registry=ports[1], cassandra=ports[2])) == {}
 
 
+@pytest.mark.slow
 def test_slow_import_is_no_slow_server(opened: ExitStack, monkeypatch: pytest.MonkeyPatch) -> None:
     class SlowImport(MetaPathFinder):
         def find_spec(self, name: str, path: object, target: object = None) -> None:

@@ -17,6 +17,8 @@ from fluvial.monitoring import servers
 from fluvial.monitoring.servers import ADDRESSES, SERVER_NAMES, Server
 from support.unreachable import cassandra_port, closed_port, http_port, kafka_port, silent_port
 
+pytestmark = pytest.mark.slow
+
 GROUP = typer.main.get_command(build_app())
 assert isinstance(GROUP, TyperGroup)
 COMMANDS = dict(commands(GROUP))

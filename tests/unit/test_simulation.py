@@ -27,6 +27,8 @@ from fluvial.schemas.avro import load_schema
 from fluvial.schemas.encoder import Encoder
 from support.importing import rows, values
 
+pytestmark = pytest.mark.slow
+
 NOW, START = 1_800_000_000_000, 1_700_000_000_000
 ENCODERS = {
     "sensors": Encoder(load_schema("fluvial.iot.SensorReading"), 1),

@@ -4,6 +4,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from fluvial.transport.app import MemberId, member_ids_folder
 
 HOLD = "import sys; from pathlib import Path; from fluvial.transport.app import MemberId; "
@@ -20,6 +22,7 @@ def test_free_id_is_reused(tmp_path: Path) -> None:
             assert other.name == names[1]
 
 
+@pytest.mark.slow
 def test_id_of_a_killed_process_is_reused_and_never_shared(tmp_path: Path) -> None:
     command = [sys.executable, "-c", HOLD, str(tmp_path)]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
