@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial.audit.ledger import LedgerLine, LogAccount, SideTopicCount, check_account, compare_with_oracle
+from fluvial.cli.audit import _table
 from fluvial.progress import ProgressMeter, format_duration
 
 LEDGER = LedgerLine("readings", 0, "minute", 100, 120, 95, 5, 80, 4, 4, 2)
@@ -95,3 +96,11 @@ def test_durations_are_rounded_to_readable_units() -> None:
     assert [format_duration(s) for s in (0.4, 89, 90, 3600, 90 * 60, 12_345)] == [
         "0 s", "89 s", "2 min", "60 min", "1 h 30 min", "3 h 26 min",
     ]  # fmt: skip
+
+
+def test_ledger_table_aligns_its_topics(capsys: pytest.CaptureFixture[str]) -> None:
+    counts = {"covered": 1, "end": 1, "records": 1, "aggregated": 1}
+    counts |= {"ticks": 0, "duplicates": 0, "late": 0, "dead_lettered": 0}
+    _table([LedgerLine("events", 0, name, **counts) for name in ("day", "sensor_minute")], by_partition=False)
+    header, *rows = capsys.readouterr().out.splitlines()
+    assert [row.index("events") for row in rows] == [header.index("TOPIC")] * 2

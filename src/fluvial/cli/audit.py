@@ -337,11 +337,11 @@ def ledger(
 
 
 def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
-    rows: dict[str, list[int]] = {}
-    wrong: set[str] = set()
+    rows: dict[tuple[str, str], list[int]] = {}
+    wrong: set[tuple[str, str]] = set()
     shown = (*COLUMNS, *(name for name in ("filtered", "skipped") if any(getattr(line, name) for line in lines)))
     for line in lines:
-        name = f"{line.pipeline}  {line.topic}" + (f"[{line.partition}]" if by_partition else "")
+        name = line.pipeline, line.topic + (f"[{line.partition}]" if by_partition else "")
         row = rows.setdefault(name, [0] * (len(shown) + 1))
         for i, value in enumerate([*(getattr(line, c) for c in shown), line.end - line.covered]):
             row[i] += value
@@ -350,9 +350,6 @@ def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
     if not rows:
         typer.echo("No checkpoints yet: run `fluvial worker` or `fluvial run`.", err=True)
         return
-    titles = [*(c.upper().replace("_", "-") for c in shown), "BEHIND", "ADDS UP"]
-    width = max(len(n) for n in [*rows, "PIPELINE  TOPIC"])
-    typer.echo(f"{'PIPELINE  TOPIC':<{width}}" + "".join(f"{t:>15}" for t in titles))
-    for name, row in rows.items():
-        verdict = "NO" if name in wrong else "yes"
-        typer.echo(f"{name:<{width}}" + "".join(f"{v:>15,}" for v in row) + f"{verdict:>15}")
+    titles = ["PIPELINE", "TOPIC", *(c.upper().replace("_", "-") for c in shown), "BEHIND", "ADDS UP"]
+    cells = [[*name, *(f"{v:,}" for v in row), "NO" if name in wrong else "yes"] for name, row in rows.items()]
+    typer.echo(columns(titles, cells))
