@@ -4,6 +4,7 @@ import asyncio
 import gc
 
 import pytest
+from aiokafka import AIOKafkaProducer
 
 from fluvial.settings import KafkaSettings
 from support.transport import app_for, eventually, fresh_topic, group_id, running
@@ -32,3 +33,20 @@ async def test_interrupted_start_leaves_nothing_open(kafka: KafkaSettings, after
         assert all(loop.is_closed() for loop in loops)
         del app, read, loops
         gc.collect()
+
+
+async def test_stop_while_the_producer_connects_leaves_no_task(
+    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    connecting, connect = asyncio.Event(), AIOKafkaProducer.start
+
+    async def connect_slowly(producer: AIOKafkaProducer) -> None:
+        connecting.set()
+        await asyncio.sleep(0.2)
+        await connect(producer)
+
+    monkeypatch.setattr(AIOKafkaProducer, "start", connect_slowly)
+    with fresh_topic(kafka) as name:
+        async with running(app_for(kafka, name, group_id())):
+            await connecting.wait()
+        await eventually(lambda: asyncio.all_tasks() == {asyncio.current_task()})

@@ -69,6 +69,8 @@ Positions = Callable[[frozenset[TP]], Awaitable[Mapping[TP, int | StartPosition]
 Revoked = Callable[[frozenset[TP]], Awaitable[None]]
 
 AUTO = "auto"
+# How long a stop waits for services that are starting.
+FINISH_START_SECONDS = 10.0
 _TOKEN = re.compile(r"[0-9a-f]{8}")
 
 
@@ -176,6 +178,7 @@ class BatchApp(faust.App):  # type: ignore[misc]
     topic_ids: Mapping[str, str] = {}
     _member_id: MemberId | None = None
     _expected_waits: int = 0
+    _services_started: asyncio.Event | None = None
     _stopping: asyncio.Future[None] | None = None
 
     def batch_topic(self, name: str) -> Any:
@@ -230,8 +233,22 @@ class BatchApp(faust.App):  # type: ignore[misc]
     async def stop(self) -> None:
         """Drain and stop. Repeated calls wait for the same stop. An agent must not await it."""
         if self._stopping is None:
-            self._stopping = asyncio.ensure_future(super().stop())
+            self._stopping = asyncio.ensure_future(self._stop_when_started())
         await asyncio.shield(self._stopping)
+
+    async def _stop_when_started(self) -> None:
+        # A service that is stopped while it connects still completes the connection, and never closes it.
+        if self._services_started is not None:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(FINISH_START_SECONDS):
+                    await self._services_started.wait()
+        await super().stop()
+
+    async def on_started(self) -> None:
+        """Allow a stop: the services are running, and the recovery that follows can be interrupted."""
+        if self._services_started is not None:
+            self._services_started.set()
+        await super().on_started()
 
     async def _wait_for_table_recovery_completed(self) -> bool:
         """Return whether the app is stopping. Faust returns false after the stop, and then starts timers that never end."""
@@ -254,7 +271,11 @@ class BatchApp(faust.App):  # type: ignore[misc]
             self._member_id = await asyncio.to_thread(MemberId, member_ids_folder(self.conf.id))
         self.conf.consumer_group_instance_id = self._member_id.name if self._member_id else self.instance_id or None
         if not self.should_stop:  # otherwise its services would start and never be stopped
-            await super().start()
+            self._services_started = asyncio.Event()
+            try:
+                await super().start()
+            finally:
+                self._services_started.set()
 
     async def verify_topics(self) -> None:
         """Compare the topics with their declaration, and store their ids.
