@@ -16,22 +16,27 @@ pytestmark = [
 ]
 
 
+def reading_app(kafka: KafkaSettings, name: str):
+    app = app_for(kafka, name, group_id())
+
+    @app.agent(app.batch_topic(name))
+    async def read(stream):
+        async for batch in stream:
+            batch.columns()
+
+    return app
+
+
 @pytest.mark.parametrize("after_seconds", [0.0, 0.02, 0.1, 0.3, 0.6, 1.0, 2.0])
 async def test_interrupted_start_leaves_nothing_open(kafka: KafkaSettings, after_seconds: float) -> None:
     with fresh_topic(kafka) as name:
-        app = app_for(kafka, name, group_id())
-
-        @app.agent(app.batch_topic(name))
-        async def read(stream):
-            async for batch in stream:
-                batch.columns()
-
+        app = reading_app(kafka, name)
         async with running(app):
             await asyncio.sleep(after_seconds)
         await eventually(lambda: asyncio.all_tasks() == {asyncio.current_task()})
         loops = [] if app._consumer is None else [app.consumer._thread.thread_loop]
         assert all(loop.is_closed() for loop in loops)
-        del app, read, loops
+        del app, loops
         gc.collect()
 
 
@@ -47,6 +52,6 @@ async def test_stop_while_the_producer_connects_leaves_no_task(
 
     monkeypatch.setattr(AIOKafkaProducer, "start", connect_slowly)
     with fresh_topic(kafka) as name:
-        async with running(app_for(kafka, name, group_id())):
+        async with running(reading_app(kafka, name)):
             await connecting.wait()
         await eventually(lambda: asyncio.all_tasks() == {asyncio.current_task()})
