@@ -353,6 +353,7 @@ def test_our_classes_shadow_no_names_by_accident() -> None:
     assert shadowed(AckOnResume, faust.Stream) == {"_py_aiter", "_c_aiter", "ack"}
     assert shadowed(BatchApp, faust.App) == {
         "_wait_for_table_recovery_completed",
+        "on_started",
         "on_started_init_extra_services",
         "start",
         "stop",
