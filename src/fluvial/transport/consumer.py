@@ -81,6 +81,8 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
 
     async def perform_seek(self) -> None:
         """Seek every assigned partition to its next offset. An error stops the worker."""
+        # Faust empties the agents' buffers after this call. It has not stopped the flow if this member had no partitions.
+        self.stop_flow()
         limit = 0.95 * self.app.conf.broker_request_timeout
         self.app.assignments += 1
         generation = self._generation

@@ -85,6 +85,9 @@ class RebalanceListener(stock.ConsumerRebalanceListener):  # type: ignore[misc]
 class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
     """The thread that runs aiokafka."""
 
+    #: Ends the fetch that is waiting for records, if there is one.
+    _fetch_deadline: asyncio.Timeout | None = None
+
     def _create_worker_consumer(self, transport: Any) -> AIOKafkaConsumer:
         consumer = super()._create_worker_consumer(transport)
         if self._assignor is not self.app.assignor:  # which Faust's tables need
@@ -181,7 +184,9 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         return {ensure_TP(tp): at.offset for tp, at in found.items() if at.offset >= 0}
 
     async def seek_all(self, positions: Mapping[TP, int]) -> None:
-        """Seek every partition, dropping its buffered records.
+        """Seek every partition, dropping its buffered records, and end a waiting fetch.
+
+        That fetch would take the first records at the new positions while the flow is stopped, so they would be dropped.
 
         Raises:
             IllegalStateError: a partition is not assigned any more.
@@ -190,6 +195,8 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
 
     async def _seek_all(self, positions: dict[TP, int]) -> None:
         consumer = self._ensure_consumer()
+        if self._fetch_deadline is not None and not self._fetch_deadline.expired():
+            self._fetch_deadline.reschedule(0)
         for tp, offset in positions.items():
             consumer.seek(stock.ensure_aiokafka_TP(tp), offset)
             consumer.resume(stock.ensure_aiokafka_TP(tp))
@@ -202,9 +209,16 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         max_records: int | None = None,
     ) -> Mapping[Any, Any]:
         try:
-            found: Mapping[Any, Any] = await super()._fetch_records(consumer, active_partitions, timeout, max_records)
+            async with asyncio.timeout(None) as self._fetch_deadline:
+                found: Mapping[Any, Any] = await super()._fetch_records(
+                    consumer, active_partitions, timeout, max_records
+                )
+        except TimeoutError:
+            return {}  # ended by a seek
         except NoOffsetForPartitionError:
             return {}  # aiokafka looked for a committed offset before the position was set
+        finally:
+            self._fetch_deadline = None
         return found
 
     async def ends(self, tps: Iterable[TP]) -> dict[TP, int]:
