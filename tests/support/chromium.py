@@ -10,7 +10,9 @@ from playwright.sync_api import Browser, ConsoleMessage, Dialog, Page, expect, s
 
 from support.fake_api import FakeApi, fake_api
 
-CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium") or shutil.which("chromium-browser")
+# The headless shell has the same engine, but takes less CPU time without the browser's user interface.
+PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser")
+CHROMIUM = os.environ.get("CHROMIUM") or next(filter(None, map(shutil.which, PROGRAMS)), None)
 ARGUMENTS = (
     "--no-sandbox",
     "--disable-gpu",
@@ -56,7 +58,7 @@ class OpenedPage:
 @pytest.fixture(scope="module")
 def chromium() -> Iterator[Browser]:
     if CHROMIUM is None:
-        pytest.skip("Chromium was not found (apt-get install chromium, or set CHROMIUM to its path)")
+        pytest.skip("Chromium was not found (apt-get install chromium-headless-shell, or set CHROMIUM to its path)")
     expect.set_options(timeout=60_000)
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=list(ARGUMENTS), timeout=120_000)

@@ -9,6 +9,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import lru_cache
 from mimetypes import guess_type
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -120,10 +121,15 @@ def _tables(state: FakeApi, params: Params) -> Any:
     return {"tables": TABLES}
 
 
+@lru_cache(64)
+def _keys(table: str, prefix: str) -> list[list[str]]:
+    return [key for key in series_of(table) if key_text(key).startswith(prefix)]
+
+
 def _series(state: FakeApi, params: Params) -> Any:
     prefix, limit = params.get("prefix", [""])[0], int(params.get("limit", ["100"])[0])
     begin = int(params.get("cursor", ["0"])[0] or 0)
-    keys = [] if state.empty else [k for k in series_of(params["table"][0]) if key_text(k).startswith(prefix)]
+    keys = [] if state.empty else _keys(params["table"][0], prefix)
     page = keys[begin : begin + limit]
     entries = [
         {"key": k, "first_seen": iso(NEWEST - 86_400_000), "last_seen": iso(NEWEST // HOUR * HOUR)} for k in page
