@@ -15,7 +15,6 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.cassandra import connected
 from fluvial.schemas.alert_rules import ALERTS_TOPIC
 from fluvial.schemas.avro import SCHEMA_DIR, DatumWriter, load_schema
 from fluvial.schemas.registry import Registry
@@ -26,7 +25,7 @@ from fluvial.transport.publisher import ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER
 from support.commands import Commands, environment
 from support.http_server import Handler, http_server
-from support.servers import unique_keyspace
+from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -137,8 +136,7 @@ def deployed(settings: Settings, folder: Path) -> Iterator[Deployment]:
         topics = [t for t in admin.list_topics(timeout=30).topics if d.name in t]
         for future in admin.delete_topics(topics).values():
             future.result(30)
-        with connected(settings.cassandra, "write") as session:
-            session.execute(f"DROP KEYSPACE IF EXISTS {d.name}", timeout=60)
+        drop_keyspace(settings.cassandra, d.name)
 
 
 def end_offsets(settings: Settings, topic: str) -> dict[int, int]:

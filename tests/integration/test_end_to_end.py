@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.admin import GroupProgress
 from support.commands import Commands, environment
 from support.programs import FLUVIAL
-from support.servers import unique_keyspace
+from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 
 ROOT = Path(__file__).parents[2]
@@ -44,7 +45,7 @@ class Deployment:
 
 
 @pytest.fixture(scope="module")
-def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFactory) -> Deployment:
+def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
     name, s = unique_keyspace("e2e"), cluster_settings
     overrides = {
         "cassandra": s.cassandra.model_copy(update={"keyspace": name}),
@@ -54,7 +55,8 @@ def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFact
     settings = s.model_copy(update=overrides)
     deployment = Deployment(settings, Commands(environment(settings), tmp_path_factory.mktemp("e2e")))
     deployment.fluvial("init")
-    return deployment
+    yield deployment
+    drop_keyspace(s.cassandra, name)
 
 
 def import_file(d: Deployment, topic: str, *arguments: str | Path, **fields: str) -> None:

@@ -22,6 +22,7 @@ from fluvial.schemas.registry import Registry
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.erased import ERASED_TOPIC
+from support.servers import drop_keyspace
 from support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -93,8 +94,7 @@ def deployment(cluster_settings: Settings, tmp_path: Path) -> Iterator[Deploymen
     topics = [t for t in admin.list_topics(timeout=30).topics if name in t]
     for future in admin.delete_topics(topics).values() if topics else ():
         future.result(timeout=30)
-    with connected(cluster_settings.cassandra, "write") as session:
-        session.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)
+    drop_keyspace(cluster_settings.cassandra, name)
 
 
 def differing(report: ProvisioningReport) -> dict[str, Finding]:

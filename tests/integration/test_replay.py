@@ -32,7 +32,7 @@ from fluvial.stream_apps.plan import load_catalog
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.commands import Commands, environment
-from support.servers import unique_keyspace
+from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -149,7 +149,8 @@ def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFact
     late = [(f"s{n % 4}", 95 + 61 * n, 1000.0 + n, 10_000 + n) for n in range(30)]  # half an hour of late events
     d.publish([*late, late[3], late[-1]])
     d.run()
-    return d
+    yield d
+    drop_keyspace(s.cassandra, name)
 
 
 @pytest.fixture(scope="module")

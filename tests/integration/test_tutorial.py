@@ -8,11 +8,10 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from fluvial.cassandra import connected
 from fluvial.settings import Settings
 from fluvial.transport.connection import librdkafka_config
 from support.markdown import File, steps
-from support.servers import unique_keyspace
+from support.servers import drop_keyspace, unique_keyspace
 
 PAGE = Path(__file__).parents[2] / "docs" / "your-own-events.md"
 TOPICS = ("shop.orders", "fluvial.store_hour")
@@ -38,8 +37,7 @@ def environment(cluster_settings: Settings) -> Iterator[dict[str, str]]:
         "FLUVIAL_LOG_FORMAT": "text",
     }
     _delete_topics(s, f"{name}-worker.checkpoints")
-    with connected(s.cassandra, "write") as session:
-        session.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)
+    drop_keyspace(s.cassandra, name)
 
 
 def test_commands_and_output_of_the_tutorial(environment: dict[str, str], tmp_path: Path) -> None:

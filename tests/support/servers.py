@@ -25,9 +25,12 @@ LOCAL, CONTAINERS = "local", "containers"
 JAVA_OPTIONS = "JDK_JAVA_OPTIONS"
 # These servers live for minutes, so optimising their code costs more than it saves. Huge pages save page faults.
 QUICK_START = "-XX:TieredStopAtLevel=1 -XX:+UseTransparentHugePages"
-# Flushing after each change of a table takes most of the time of `fluvial init`. It is only needed after a restart, and this
-# node never restarts.
-NEVER_RESTARTED = f"{QUICK_START} -Dcassandra.test.flush_local_schema_changes=false"
+# Flushes and JMX metrics take most of the time of creating and dropping a table. Flushes are only needed after a restart,
+# and this node never restarts.
+NEVER_RESTARTED = (
+    f"{QUICK_START} -Dcassandra.test.flush_local_schema_changes=false -Dcassandra.unsafesystem=true"
+    " -Dcassandra.skip_sync=true -Dorg.apache.cassandra.disable_mbean_registration=true"
+)
 # Environment variable with the directory of the cluster that parallel processes share. It is outside of pytest's temporary
 # directory, which another run may delete while the servers stop.
 SHARED = "SHARED_TEST_CLUSTER"
@@ -245,3 +248,11 @@ def unique_topic(prefix: str = "topic") -> str:
 def unique_keyspace(prefix: str = "test") -> str:
     """Return a unique keyspace name. The prefix may contain any characters."""
     return f"{''.join(c if c.isalnum() else '_' for c in prefix.lower())[:32]}_{uuid.uuid4().hex[:8]}"
+
+
+def drop_keyspace(cassandra: "CassandraSettings", name: str) -> None:
+    """Drop a test's keyspace. Every remaining table slows down the connections and schema changes of later tests."""
+    from fluvial.cassandra import connected
+
+    with connected(cassandra, "write") as session:
+        session.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)
