@@ -36,15 +36,16 @@ MAX_NAME_LENGTH = 1024
 MAX_SHOWN_LENGTH = 80
 
 # A string value may contain line breaks, so lines cannot be split first. Possessive quantifiers keep the time linear.
-_NAME = r"(?:[^,= \r\n\\]|\\.)++"
-_VALUE = r'(?:"(?:[^"\\]|\\[\s\S])*+"|[^, \r\n"]++)'
+# Repeated groups are atomic: otherwise, Python before 3.11.5 consumes the text of a repetition that fails halfway.
+_NAME = r"(?>[^,= \r\n\\]|\\.)++"
+_VALUE = r'(?:"(?>[^"\\]|\\[\s\S])*+"|[^, \r\n"]++)'
 _POINT = re.compile(
-    rf"(?P<series>(?:[^, \r\n\\]|\\.)++(?:,{_NAME}={_NAME})*+) ++"
-    rf"(?P<fields>{_NAME}={_VALUE}(?:,{_NAME}={_VALUE})*+)(?: ++(?P<time>-?[0-9]++))?[ \t]*+\r?+(?:\n|\Z)"
+    rf"(?P<series>(?>[^, \r\n\\]|\\.)++(?>,{_NAME}={_NAME})*+) ++"
+    rf"(?P<fields>{_NAME}={_VALUE}(?>,{_NAME}={_VALUE})*+)(?: ++(?P<time>-?[0-9]++))?[ \t]*+\r?+(?:\n|\Z)"
 )
 _TAG = re.compile(rf",({_NAME})=({_NAME})")
 _FIELD = re.compile(rf"({_NAME})=({_VALUE})")
-_IGNORED = re.compile(r"(?:[ \t\r\n]++|#[^\n]*+)*+")
+_IGNORED = re.compile(r"(?>[ \t\r\n]++|#[^\n]*+)*+")
 _ESCAPED = re.compile(r"\\([,= ])")
 _NUMBER = re.compile(r"[-+]?(?:[0-9]+(?:\.[0-9]*)?(?:[eE][-+]?[0-9]+)?|\.[0-9]+(?:[eE][-+]?[0-9]+)?)")
 _INTEGER = re.compile(r"[-+]?[0-9]+[iu]")
