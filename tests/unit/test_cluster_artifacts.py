@@ -115,6 +115,14 @@ def test_interrupted_unpacking_is_repeated(tmp_path: Path) -> None:
     assert [p.name for p in folder.iterdir()] == ["b.txt"]
 
 
+@pytest.mark.skipif(not hasattr(tarfile, "data_filter"), reason="needs Python 3.11.4")
+def test_archive_cannot_write_outside_of_its_folder(tmp_path: Path) -> None:
+    archive = _archive({"../outside.txt": b""})
+    artifact = Artifact("org.example", "app", "tar.gz", "", "3", hashlib.sha256(archive).hexdigest())
+    with pytest.raises(tarfile.OutsideDestinationError):
+        unpack(artifact, cache=tmp_path, source=FakeRepository(tmp_path, archive))
+
+
 def test_cache_directory_from_environment() -> None:
     assert cache_dir({"FLUVIAL_CACHE_DIR": "/x", "XDG_CACHE_HOME": "/y"}) == Path("/x")
     assert cache_dir({"XDG_CACHE_HOME": "/y"}) == Path("/y/fluvial")
