@@ -118,8 +118,9 @@ def test_tables_are_reloaded_for_a_new_key(opened: OpenedPage) -> None:
             found["tables"] = [t for t in found["tables"] if t["name"] == "sensor_minute"]
         route.fulfill(response=response, json=found)
 
+    opened.go(SENSOR).locator(".readout tbody tr").wait_for()  # this page requests the tables without a key
+    opened.page.evaluate("sessionStorage.setItem('fluvial-api-key', 'less')")
     opened.page.route("**/v1/tables", hide_tables)
-    opened.go("/").evaluate("sessionStorage.setItem('fluvial-api-key', 'less')")
     opened.go(f"{SENSOR}&table=sensor_minute")
     opened.page.locator(".readout tbody tr").wait_for()
     opened.page.locator("#key").click()

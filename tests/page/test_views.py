@@ -6,6 +6,7 @@ from playwright.sync_api import Route, ViewportSize, expect
 from support.chromium import OpenedPage
 from support.fake_rows import MARKUP, pipeline_view
 from support.page_layout import low_contrast_texts, overflow_px
+from support.waiting import until
 
 VIEWS = {
     "sensors": ("/?view=sensors&key=sensor-0007,temperature", ".readout tbody tr"),
@@ -55,10 +56,12 @@ def test_site_links_to_its_sensors(opened: OpenedPage) -> None:
 
 
 def test_sensors_of_a_site_are_requested_in_batches(opened: OpenedPage) -> None:
+    def queries() -> list[str]:
+        return [url for url in opened.api.asked if "table=sensor_minute" in url and url.startswith("/v1/query")]
+
     show(opened, "sites")
-    queries = [url for url in opened.api.asked if "table=sensor_minute" in url and url.startswith("/v1/query")]
-    assert any(url.count("key=") == 24 for url in queries)
-    assert len(queries) < 12
+    until(lambda: any(url.count("key=") == 24 for url in queries()), 60, "a full batch is requested")
+    assert len(queries()) < 12
     assert opened.page.locator(".tile").count() == 120
 
 
