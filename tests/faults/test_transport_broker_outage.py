@@ -5,7 +5,7 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import numpy as np
@@ -59,7 +59,9 @@ async def test_clients_continue_after_an_outage_and_can_be_stopped_during_it(
             with (
                 subprocess.Popen(command, stderr=subprocess.DEVNULL) as position_client,  # noqa: ASYNC220 -- returns immediately
                 worker(kafka, read, group_id(), file, "work") as stopped,
+                ExitStack() as cleanup,
             ):
+                cleanup.callback(position_client.kill)  # after a failure, it would never end
                 await eventually(lambda: "Worker ready" in log_of(file))
                 await asyncio.to_thread(own_broker.stop_server, "kafka-1")
                 try:
