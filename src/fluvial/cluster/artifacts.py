@@ -13,21 +13,25 @@ import tomllib
 import zipfile
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, as_completed
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from http import HTTPStatus
 from importlib.resources import files
 from pathlib import Path
+from threading import Lock
 from typing import TYPE_CHECKING, Protocol
 
 from fluvial.errors import ClusterError
+from fluvial.logs import mask_credentials
 from fluvial.paths import cache_dir
 from fluvial.progress import ProgressStep, ReportProgress, no_report
 
 if TYPE_CHECKING:
-    from jgo.maven import MavenContext
+    from requests import Session
 
 PARALLEL_DOWNLOADS = 6
 DOWNLOAD_TIMEOUT_SECONDS = 60
+CHUNK_BYTES = 1 << 20
 
 _ENTRY = "wikipedia/wikiticker-2015-09-12-sampled.json.gz"
 
@@ -86,38 +90,70 @@ class ArtifactSource(Protocol):
 
 
 class MavenSource:
-    """Downloads from a Maven repository into the folder ``repository``, by jgo."""
+    """Downloads into the folder ``repository``, from the Maven repositories that are configured for jgo.
+
+    jgo's own downloads open two connections for each file, and load the trusted certificates for each of them.
+    """
 
     def __init__(self, repository: Path) -> None:
         self._repository = repository
-        self._context: MavenContext | None = None
+        self._lock = Lock()
+        self._session: Session | None = None
+        self._urls: tuple[str, ...] = ()
 
     def fetch(self, artifact: Artifact) -> Path:
-        """Download one file.
+        """Download one file from the first repository that has it. Several threads may call this.
 
         Raises:
             ClusterError: the download failed.
         """
-        context = self._connected()
-        component = context.project(artifact.group, artifact.name).at_version(artifact.version)
-        try:
-            return Path(component.artifact(artifact.classifier, artifact.packaging).resolve())
-        except (OSError, RuntimeError) as e:  # requests' errors are OSErrors
-            raise ClusterError(
-                f"cannot download {artifact.coordinate}: {str(e).splitlines()[0]}",
-                hint="check the network, or configure a mirror in ~/.config/jgo.conf, section [repositories]",
-            ) from e
+        session = self._connected()
+        target = self._repository / artifact.relative_path
+        target.parent.mkdir(parents=True, exist_ok=True)
+        reasons = []
+        for url in self._urls:
+            address = f"{url.rstrip('/')}/{artifact.relative_path.as_posix()}"
+            try:
+                with session.get(address, stream=True, timeout=DOWNLOAD_TIMEOUT_SECONDS) as response:
+                    if response.status_code == HTTPStatus.OK:
+                        with target.open("wb") as file:
+                            file.writelines(response.iter_content(CHUNK_BYTES))
+                        return target
+                    reasons.append(f"{url}: HTTP status {response.status_code}")
+            except OSError as e:  # requests' errors are OSErrors
+                reasons.append(f"{url}: {e}")
+        raise ClusterError(
+            mask_credentials(f"cannot download {artifact.coordinate} from {'; '.join(reasons)}"),
+            hint="check the network, or configure a mirror in ~/.config/jgo.conf, section [repositories]",
+        )
 
-    def _connected(self) -> "MavenContext":
-        if self._context is None:
-            from jgo.config import GlobalSettings
-            from jgo.maven import MavenContext
+    def close(self) -> None:
+        """Close the connections."""
+        if self._session is not None:
+            self._session.close()
 
-            mirrors = GlobalSettings.load().repositories or None
-            self._context = MavenContext(
-                repo_cache=self._repository, remote_repos=mirrors, timeout=DOWNLOAD_TIMEOUT_SECONDS
-            )
-        return self._context
+    def _connected(self) -> "Session":
+        with self._lock:
+            if self._session is None:
+                from jgo.config import GlobalSettings
+                from jgo.maven import MavenContext
+                from requests import Session
+                from requests.adapters import HTTPAdapter
+                from urllib3.util import Retry
+
+                mirrors = GlobalSettings.load().repositories or None
+                self._urls = tuple(
+                    MavenContext(repo_cache=self._repository, remote_repos=mirrors).remote_repos.values()
+                )
+                # Servers close idle connections, and public ones limit the rate of requests. Retry-After is honoured.
+                busy = [HTTPStatus.TOO_MANY_REQUESTS]
+                retry = Retry(
+                    total=5, connect=0, read=1, other=0, status_forcelist=busy, backoff_factor=4, raise_on_status=False
+                )
+                self._session = Session()
+                for scheme in ("http://", "https://"):
+                    self._session.mount(scheme, HTTPAdapter(max_retries=retry))
+            return self._session
 
 
 def read_lock(text: str | None = None) -> dict[str, tuple[Artifact, ...]]:
@@ -150,11 +186,10 @@ def resolve(
     """
     repository = (cache or cache_dir()) / "maven"
     repository.mkdir(parents=True, exist_ok=True)
-    source = source or MavenSource(repository)
-    with locked(repository.parent / "download.lock"):
+    with locked(repository.parent / "download.lock"), closing(MavenSource(repository)) as maven:
         missing = [a for a in artifacts if not _is_verified(repository / a.relative_path, a)]
         if missing:
-            _fetch_all(missing, repository, source, report)
+            _fetch_all(missing, repository, source or maven, report)
     return [repository / a.relative_path for a in artifacts]
 
 
