@@ -3,6 +3,7 @@
 import gc
 import os
 import signal
+import ssl
 import sys
 from pathlib import Path
 
@@ -14,6 +15,9 @@ pytest_plugins = ["support.servers", "support.scheduling", "support.failures"]
 
 # Tests do no linear algebra, but its idle threads take CPU time in every process that imports numpy.
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+# Each new HTTP client would parse a file of all trusted certificates, for 0.1 s. A directory is only read when needed.
+os.environ.pop("SSL_CERT_FILE", None)
+os.environ.setdefault("SSL_CERT_DIR", ssl.get_default_verify_paths().openssl_capath)
 # Hypothesis, the oracle and the compiler create many short-lived objects.
 gc.set_threshold(20_000)
 

@@ -7,6 +7,7 @@ a few dozen records cross many of them.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cache
 from typing import Any, Literal, TypeVar
 
 import numpy as np
@@ -90,6 +91,7 @@ class _Step:
     repeat: int
 
 
+@cache
 def windows() -> st.SearchStrategy[Window]:
     """Draw tumbling, hopping (2 to 4 overlapping) and session windows of a few milliseconds."""
     return st.one_of(
@@ -190,6 +192,7 @@ def cut(items: Sequence[T], batching: Sequence[tuple[int, int]]) -> list[Sequenc
     return [items[a:b] for a, b in batching]
 
 
+@cache  # validating a new strategy takes longer than drawing a log from it
 def _steps(upstream_partitions: int) -> st.SearchStrategy[_Step]:
     kinds = ["event"] * 30 + ["tick"] * (8 if upstream_partitions else 2) + [*_RARE_KINDS]
     return st.builds(
