@@ -5,6 +5,7 @@ BIN := $(VENV)/bin
 # Containers often set this. Each process would then compile all the packages that it imports, which takes seconds.
 unexport PYTHONDONTWRITEBYTECODE
 PIP := $(BIN)/python -m pip --quiet --disable-pip-version-check
+LOCKED := install --require-hashes --no-deps -r
 # Number of parallel test processes, which share one cluster. Most tests on servers wait, so there are more than processors.
 PROCESSES ?= 5
 # These tests compile the kernels that workers do not need.
@@ -18,17 +19,20 @@ help: ## list the targets
 
 $(VENV)/.packages: requirements.lock
 	$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 14) else "fluvial needs Python 3.11 to 3.13: make PYTHON=python3.12 …")'
-	$(PYTHON) -m venv $(VENV)
+	$(PYTHON) -m venv --without-pip $(VENV)
 	@awk '/^uv==/ {found = 1} found {print} found && !/\\$$/ {exit}' requirements.lock > $(VENV)/uv.lock
-	$(PIP) install --require-hashes --no-deps -r $(VENV)/uv.lock
-	$(BIN)/uv pip install --quiet --python $(BIN)/python --require-hashes --no-deps -r requirements.lock \
-	  || $(PIP) install --require-hashes --no-deps -r requirements.lock  # only pip uses its own configured package indexes
+	@# Adding pip to the environment takes seconds, so the system's pip is used if there is one.
+	$(PYTHON) -m pip --quiet --disable-pip-version-check --python $(BIN)/python $(LOCKED) $(VENV)/uv.lock 2>/dev/null \
+	  || { $(PYTHON) -m venv $(VENV) && $(PIP) $(LOCKED) $(VENV)/uv.lock; }
+	@# Only pip uses its own configured package indexes.
+	$(BIN)/uv pip --quiet $(LOCKED) requirements.lock --python $(BIN)/python \
+	  || { $(PYTHON) -m venv $(VENV) && $(PIP) $(LOCKED) requirements.lock; }
 	@touch $@
 
 $(VENV)/.wheel: $(VENV)/.packages pyproject.toml $(SOURCES)
 	@rm -rf build/wheel build/lib && mkdir -p build/wheel
-	$(PIP) wheel --no-deps --no-build-isolation --wheel-dir build/wheel .
-	$(PIP) install --no-deps --force-reinstall build/wheel/fluvial-*.whl
+	$(BIN)/uv build --quiet --python $(BIN)/python --wheel --no-build-isolation --out-dir build/wheel .
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --no-deps --reinstall build/wheel/fluvial-*.whl
 	@rm -rf build/lib build/bdist.*
 	@touch $@
 
@@ -46,9 +50,12 @@ dev: $(VENV)/.packages ## editable installation, to develop fluvial
 demo: $(VENV)/.wheel ## start servers and a pipeline with real and simulated events
 	$(BIN)/fluvial demo
 
-test: $(VENV)/.wheel ## all tests; they start their own servers. PROCESSES=1: one by one
-	@# Compile kernels and test modules once, instead of in each parallel process.
+# Compile kernels and test modules once, instead of in each parallel process.
+$(VENV)/.compiled: $(VENV)/.wheel
 	$(BIN)/fluvial compile & $(BIN)/pytest -qq --collect-only >/dev/null; $(BIN)/pytest -qq $(OTHER_KERNELS) >/dev/null; wait
+	@touch $@
+
+test: $(VENV)/.compiled ## all tests; they start their own servers. PROCESSES=1: one by one
 	$(BIN)/pytest -n $(PROCESSES)
 
 unit: $(VENV)/.wheel ## quick tests without servers, with few random examples
