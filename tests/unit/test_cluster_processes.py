@@ -50,6 +50,24 @@ def test_ended_process_is_reaped(tmp_path: Path) -> None:
         os.kill(process.pid, 0)
 
 
+def test_process_that_ends_during_the_check_is_reaped(
+    tmp_path: Path, started: list[ProcessId], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    process = spawn(["/bin/sleep", "60"], {}, tmp_path / "log")
+    started.append(process)
+
+    def end_and_identify(pid: int) -> ProcessId | None:
+        os.kill(pid, signal.SIGKILL)
+        _until(lambda: identify(pid) is None)
+        return identify(pid)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("fluvial.cluster.processes.identify", end_and_identify)
+        assert not is_alive(process)
+    with pytest.raises(ProcessLookupError):
+        os.kill(process.pid, 0)
+
+
 def test_reused_pid_is_not_signalled(tmp_path: Path, started: list[ProcessId]) -> None:
     other = spawn([SHELL, "-c", "exec sleep 60"], {}, tmp_path / "log")
     started.append(other)

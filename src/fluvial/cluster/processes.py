@@ -49,9 +49,12 @@ def identify(pid: int) -> ProcessId | None:
 
 def is_alive(process: ProcessId) -> bool:
     """Return whether this process exists, also if it is paused; reaps it if it is an ended child."""
-    with suppress(ChildProcessError):
-        os.waitpid(process.pid, os.WNOHANG)
-    return identify(process.pid) == process
+    running = identify(process.pid)
+    # Reap after the check. In the other order, a child that ends between the two steps remains a zombie.
+    if running is None:
+        with suppress(ChildProcessError):
+            os.waitpid(process.pid, os.WNOHANG)
+    return running == process
 
 
 def send_signal(process: ProcessId, number: signal.Signals) -> bool:
