@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -10,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from fluvial.cluster.processes import identify
 from fluvial.producers.feeds import connector, sources
 from fluvial.producers.feeds.connector import FeedCursors
 from fluvial.producers.feeds.messages import FeedMessage, parse_jetstream, parse_jetstream2
@@ -74,8 +74,8 @@ async def test_command_that_ignores_sigterm_is_killed(monkeypatch: pytest.Monkey
     command = f"trap '' TERM; echo $$ > {pid}; echo '{line('1').strip()}'; while :; do sleep 1; done"
     feed = feeder(NdjsonSource("c", command=command), publisher, MemoryCursors(publisher))
     await run_until(feed, lambda: feed.counts["post"] == 1)
-    with pytest.raises(ProcessLookupError):
-        os.kill(int(pid.read_text()), 0)
+    # The feed waits only ENDING_SECONDS for the killed process, which may be too short on a busy machine.
+    await eventually(lambda: identify(int(pid.read_text())) is None)
 
 
 async def test_feed_stops_on_request_while_kafka_is_unavailable(
