@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -9,7 +10,6 @@ from typing import Any
 
 import pytest
 
-from fluvial.cluster.processes import identify
 from fluvial.producers.feeds import connector, sources
 from fluvial.producers.feeds.connector import FeedCursors
 from fluvial.producers.feeds.messages import FeedMessage, parse_jetstream, parse_jetstream2
@@ -74,8 +74,9 @@ async def test_command_that_ignores_sigterm_is_killed(monkeypatch: pytest.Monkey
     command = f"trap '' TERM; echo $$ > {pid}; echo '{line('1').strip()}'; while :; do sleep 1; done"
     feed = feeder(NdjsonSource("c", command=command), publisher, MemoryCursors(publisher))
     await run_until(feed, lambda: feed.counts["post"] == 1)
-    # The feed waits only ENDING_SECONDS for the killed process, which may be too short on a busy machine.
-    await eventually(lambda: identify(int(pid.read_text())) is None)
+    # The feed waits only ENDING_SECONDS for the killed process, so poll until the pid no longer exists.
+    with pytest.raises(ProcessLookupError):
+        await eventually(lambda: os.kill(int(pid.read_text()), 0))
 
 
 async def test_feed_stops_on_request_while_kafka_is_unavailable(
