@@ -1,6 +1,5 @@
 import os
 import signal
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,6 +18,7 @@ from fluvial.cluster.processes import (
     terminate,
     wait_gone,
 )
+from support.waiting import until
 
 SHELL = "/bin/sh"
 
@@ -37,7 +37,7 @@ def test_process_has_its_own_session_and_log(tmp_path: Path, started: list[Proce
     log = tmp_path / "logs" / "x.log"
     process = spawn([SHELL, "-c", "echo out $GREETING; echo err >&2; exec sleep 60"], {"GREETING": "hello"}, log)
     started.append(process)
-    _until(lambda: log.read_text() == "out hello\nerr\n")
+    until(lambda: log.read_text() == "out hello\nerr\n", 60)
     assert is_alive(process)
     assert os.getsid(process.pid) == process.pid
     assert memory_mb(process)
@@ -58,7 +58,7 @@ def test_process_that_ends_during_the_check_is_reaped(
 
     def end_and_identify(pid: int) -> ProcessId | None:
         os.kill(pid, signal.SIGKILL)
-        _until(lambda: identify(pid) is None)
+        until(lambda: identify(pid) is None, 60)
         return identify(pid)
 
     with monkeypatch.context() as patch:
@@ -88,7 +88,7 @@ def test_identify_returns_the_running_process() -> None:
 def test_terminate_sends_sigterm_first(tmp_path: Path) -> None:
     log = tmp_path / "log"
     process = spawn([SHELL, "-c", "trap 'echo bye; exit' TERM; echo on; while :; do sleep 0.05; done"], {}, log)
-    _until(lambda: log.read_text() == "on\n")
+    until(lambda: log.read_text() == "on\n", 60)
     assert terminate([process], grace_seconds=60) == []
     assert log.read_text() == "on\nbye\n"
 
@@ -96,7 +96,7 @@ def test_terminate_sends_sigterm_first(tmp_path: Path) -> None:
 def test_process_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
     log = tmp_path / "log"
     process = spawn([SHELL, "-c", "trap '' TERM; echo on; while :; do sleep 0.05; done"], {}, log)
-    _until(lambda: log.read_text() == "on\n")
+    until(lambda: log.read_text() == "on\n", 60)
     assert terminate([process], grace_seconds=0.3) == [process]
     assert not is_alive(process)
 
@@ -144,19 +144,3 @@ def test_one_rotated_log_is_kept(tmp_path: Path) -> None:
         rotate_log(log)
     assert not log.exists()
     assert (tmp_path / "a.log.1").read_text() == "second"
-
-
-def _until(condition: object, seconds: float = 60) -> None:
-    assert callable(condition)
-    deadline = time.monotonic() + seconds
-    while not _holds(condition):
-        assert time.monotonic() < deadline, "timeout"
-        time.sleep(0.01)
-
-
-def _holds(condition: object) -> bool:
-    assert callable(condition)
-    try:
-        return bool(condition())
-    except FileNotFoundError:
-        return False
