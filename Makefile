@@ -13,10 +13,10 @@ PROCESSES ?= 5
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test check lint types unit integration soak faults faults-of-servers fuzz ledger bench bench-costs bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test check lint types unit integration soak faults faults-of-servers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-12s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
 
 $(VENV)/.packages: requirements.lock
 	$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 14) else "fluvial needs Python 3.11 to 3.13: make PYTHON=python3.12 …")'
@@ -101,8 +101,17 @@ types: $(VENV)/.packages
 
 check: lint types unit ## lint, types and unit tests
 
-bench: $(VENV)/.wheel ## benchmark of fluvial and comparable tools
-	$(BIN)/python tests/bench/run.py
+bench: $(VENV)/.wheel ## the headline figures, next to Flink's; AGAINST=revision or path adds another release
+	$(BIN)/python tests/bench/run.py $(if $(AGAINST),--against $(AGAINST))
+
+bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, also slow ones
+	$(BIN)/python tests/bench/run.py --suite peers
+
+bench-parts: $(VENV)/.wheel ## benchmark of import, other gateway protocols, sink and queries
+	$(BIN)/python tests/bench/run.py --suite parts
+
+bench-nexmark: $(VENV)/.wheel ## four queries of Nexmark, with fluvial and with Flink SQL
+	$(BIN)/python tests/bench/run.py --suite nexmark
 
 bench-costs: $(VENV)/.wheel ## benchmark of the worker with more keys, more partitions and other windows
 	$(BIN)/python tests/bench/run.py --costs

@@ -3,20 +3,20 @@
 import asyncio
 import shutil
 import time
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import load
-from processes import CatchUp, Run, run
+from processes import CatchUp, Run, cpu_seconds, resident_mb, run
+from releases import ENVIRONMENT, THIS_RELEASE, Release
 from spans import Span
 from workloads import Input, catalog_of
 
-from fluvial.cluster import ClusterSpec, LocalCluster, ProgressStep
+from fluvial.cluster import ClusterSpec, LocalCluster, ProgressStep, ServerStatus
 from fluvial.settings import Settings
 
-# The measured processes get one thread for numpy's linear algebra, which they do not use.
-ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"}
 WARM_UP_SHARE = 0.2
 # Prefixes of topics that are deleted after each case; the input topics have other names and are kept.
 TEMPORARY_TOPICS = ("bench-", "fluvial.bench_")
@@ -26,7 +26,7 @@ TEMPORARY_TOPICS = ("bench-", "fluvial.bench_")
 class Result:
     """One row of the table: ``events`` in ``seconds`` of wall time; ``peak_mb`` is the peak memory of the processes.
 
-    ``whole`` includes the warm-up.
+    ``whole`` includes the warm-up. ``figures`` are further measurements, by their names with units.
     """
 
     name: str
@@ -36,6 +36,7 @@ class Result:
     peak_mb: float
     note: str = ""
     whole: Span | None = None
+    figures: Mapping[str, float] = field(default_factory=dict)
 
     @property
     def events_per_second(self) -> float:
@@ -48,50 +49,110 @@ class Result:
         return self.events / self.cpu_seconds
 
 
-def result_of(name: str, runs: Sequence[Run], note: str = "") -> Result:
-    """Return the run with the median wall time as a row."""
-    ordered = sorted(runs, key=lambda r: r.span.events_per_second)
-    chosen = ordered[len(ordered) // 2]
-    if len(runs) > 1:
-        low, high = ordered[0].span.events_per_second, ordered[-1].span.events_per_second
-        note = "; ".join(x for x in (note, f"median of {len(runs)}: {low:,.0f} to {high:,.0f} /s") if x)
-    return Result(
-        name, chosen.span.events, chosen.span.seconds, chosen.span.cpu_seconds, chosen.peak_mb, note, chosen.whole
-    )
+def result_of(name: str, run: Run, note: str = "") -> Result:
+    """Return a run as a row."""
+    return Result(name, run.span.events, run.span.seconds, run.span.cpu_seconds, run.peak_mb, note, run.whole)
+
+
+def median_result(results: Sequence[Result]) -> Result:
+    """Return the run with the median rate, with the range of all runs in its note. Of two runs, it is the faster one."""
+    ordered = sorted(results, key=lambda result: result.events_per_second)
+    median = ordered[len(ordered) // 2]
+    if len(ordered) == 1:
+        return median
+    rates = f"median of {len(ordered)}: {ordered[0].events_per_second:,.0f} to {ordered[-1].events_per_second:,.0f} /s"
+    return replace(median, note="; ".join(filter(None, (median.note, rates))))
+
+
+@dataclass(frozen=True, slots=True)
+class Sizes:
+    """How much the cases do.
+
+    Attributes:
+        events: the events in an input topic of the worker alone; long runs have a multiple.
+        backfill_events: the events of the backfill.
+        backfill_sensors: its sensors, with four series each.
+        live_series: the series with which the search of a live case starts, by the name of its result; "" for all others.
+        live_steps: the minutes of that search.
+        nexmark_bids: the bids of Nexmark.
+        flink_slots: the numbers of slots that Flink tries. Live traffic only uses the last.
+    """
+
+    events: int = 5_000_000
+    backfill_events: int = 10_000_000
+    backfill_sensors: int = 10_000
+    live_series: Mapping[str, int] = field(default_factory=lambda: {"": 160_000})
+    live_steps: int = 3
+    nexmark_bids: int = 5_000_000
+    flink_slots: tuple[int, ...] = (1, 2)
 
 
 class Bench:
-    """The servers of the benchmark, started on first use and stopped by `close`.
+    """The servers of the benchmark, started on first use and stopped by `close`; or those of a running ``cluster``.
 
-    ``events`` is the number of events in an input topic, ``repeats`` the number of runs of fast cases.
+    ``release`` is the installation that a case measures, ``compiled`` what has been compiled for the installations.
     """
 
-    def __init__(self, build: Path, events: int, repeats: int, echo: Callable[[str], None]) -> None:
+    def __init__(self, build: Path, sizes: Sizes, echo: Callable[[str], None], cluster: Path | None = None) -> None:
         self.build = build
-        self.events = events
-        self.repeats = repeats
+        self.sizes = sizes
+        self.events = sizes.events
         self.echo = echo
-        self.stamp = str(int(time.time()))
-        self._kafka = LocalCluster(build / "bench-kafka", ClusterSpec(brokers=1, nodes=0, ports="any"))
-        self._cassandra = LocalCluster(
-            build / "bench-cassandra", ClusterSpec(brokers=0, nodes=1, registry=False, ports="any")
-        )
-        self._running: set[str] = set()
+        self.release = THIS_RELEASE
+        self.compiled: set[tuple[Release, str]] = set()
+        self._owns_servers = cluster is None
+        if cluster is None:
+            self._kafka = LocalCluster(build / "bench-kafka", ClusterSpec(brokers=1, nodes=0, ports="any"))
+            self._cassandra = LocalCluster(
+                build / "bench-cassandra", ClusterSpec(brokers=0, nodes=1, registry=False, ports="any")
+            )
+        else:
+            self._kafka = self._cassandra = LocalCluster(cluster)
+        self._running: tuple[LocalCluster, ...] = ()
         for folder in ("bench-logs", "bench-state"):
             shutil.rmtree(build / folder, ignore_errors=True)
 
+    @property
+    def stamp(self) -> str:
+        """A new suffix for the name of a group."""
+        return str(time.time_ns() // 1_000)
+
     def kafka(self) -> Settings:
         """Return the settings of a running Kafka and registry, without Cassandra."""
-        return self._only(self._kafka, self._cassandra)
+        self._run_only(self._kafka)
+        return self._kafka.settings
 
     def cassandra(self) -> Settings:
         """Return the settings of a running Cassandra, without Kafka."""
-        return self._only(self._cassandra, self._kafka)
+        self._run_only(self._cassandra)
+        return self._cassandra.settings
+
+    def servers(self) -> Settings:
+        """Return the settings of a running Kafka, registry and Cassandra."""
+        self._run_only(self._kafka, self._cassandra)
+        return self._kafka.settings.model_copy(update={"cassandra": self._cassandra.settings.cassandra})
+
+    def cluster_of(self, server: str) -> LocalCluster:
+        """Return the cluster with the server ``kafka-1`` or ``cassandra-1``."""
+        return self._cassandra if server == "cassandra-1" else self._kafka
+
+    def server(self, name: str) -> ServerStatus:
+        """Return the process and the ports of a server."""
+        return next(server for server in self.cluster_of(name).status() if server.name == name)
+
+    @contextmanager
+    def server_usage(self) -> Iterator[dict[str, float]]:
+        """Yield figures that get the CPU time of Kafka and Cassandra during the ``with`` block, and their memory after it."""
+        pids = {name: self.server(f"{name.lower()}-1").pid or 0 for name in ("Kafka", "Cassandra")}
+        before = {name: cpu_seconds(pid) for name, pid in pids.items()}
+        figures: dict[str, float] = {}
+        yield figures
+        for name, pid in pids.items():
+            figures |= {f"CPU seconds of {name}": cpu_seconds(pid) - before[name], f"MB of {name}": resident_mb(pid)}
 
     def close(self) -> None:
         """Stop the servers; the input topics are kept for the next run."""
-        for cluster in (self._kafka, self._cassandra):
-            cluster.stop()
+        self._run_only()
 
     def topic(self, source: Input) -> str:
         """Return the name of an input topic; create it if necessary."""
@@ -128,13 +189,17 @@ class Bench:
         folder.mkdir(parents=True, exist_ok=True)
         return folder / f"{name}.log"
 
-    def _only(self, cluster: LocalCluster, other: LocalCluster) -> Settings:
-        """Start one cluster and stop the other, so that only measured servers use the CPU."""
-        if str(cluster.directory) not in self._running:
-            other.stop()
-            self._running = {str(cluster.directory)}
+    def _run_only(self, *clusters: LocalCluster) -> None:
+        """Start some clusters and stop the others, so that only measured servers use the CPU."""
+        directories = [cluster.directory for cluster in clusters]
+        if not self._owns_servers or (clusters and directories == [c.directory for c in self._running]):
+            return
+        for cluster in (self._kafka, self._cassandra):
+            if cluster.directory not in directories:
+                cluster.stop()
+        self._running = clusters
+        for cluster in clusters:
             cluster.start(self._step)
-        return cluster.settings
 
     def _step(self, step: ProgressStep) -> None:
         self.echo(f"{step.subject}: {step.message}")

@@ -5,14 +5,22 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Any
 
+import backfill
 import environments
+import flink_jobs
 import jvm
+import live
 import load
+import nexmark
 import processes
-from bench import ENVIRONMENT, Bench, Result, result_of
+import visibility
+from bench import Bench, Result, result_of
+from releases import ENVIRONMENT, THIS_RELEASE
 from workloads import Input, catalog_of
 
 from fluvial.avro.schema import SCHEMA_DIR
@@ -28,33 +36,50 @@ READING = str(SCHEMA_DIR / "iot.SensorReading.avsc")
 ONE_BY_ONE_SHARE = 0.02
 BYTEWAX_SHARE = 0.2
 KAFKA_STREAMS_SHARE = 0.5
-FLINK_SLOTS = (1, 2)
 KAFKA_STREAMS_THREADS = 2
+SHORT_RUNS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    """A measurement.
+
+    Attributes:
+        measure: makes one run.
+        group: cases of one group are compared, so they take turns: the speed of shared machines drifts.
+        runs: how many runs it has by default.
+        has_releases: whether it can measure another release of fluvial.
+        prepare: fills its input, which is otherwise done before its first run.
+    """
+
+    measure: Callable[[Bench], Result]
+    group: str
+    runs: int = 1
+    has_releases: bool = False
+    prepare: Callable[[Bench], object] | None = None
 
 
 def worker(name: str, source: Input, bench: Bench, *, pipeline: str = "tumbling", members: int = 1) -> Result:
     """Measure a group of fluvial's workers."""
     topic = bench.topic(source)
     compile_all(catalog_of(topic, "compiled", pipeline))  # a worker that compiles would seem to be stuck
-    runs = []
-    for i in range(bench.repeats):
-        table = f"bench_{name.replace('-', '_')}_{i}"
-        options = {"group": f"bench-{name}-{bench.stamp}-{i}", "checkpoint_seconds": source.checkpoint_seconds}
-        settings = load.with_partitions(bench.kafka(), source.partitions)
-        settings = settings.model_copy(update={"worker": settings.worker.model_copy(update=options)})
-        load.provision(settings, catalog_of(topic, table, pipeline))
-        share = str(source.partitions // members)
-        command = [*_script("worker"), settings.model_dump_json(), topic, table, pipeline, share]
-        runs.append(bench.catch_up(name, [command] * members, bench.events * source.length))
-    return result_of(name, runs, f"checkpoints every {source.checkpoint_seconds:g} s")
+    table = f"bench_{name.replace('-', '_')}"
+    options = {"group": f"bench-{name}-{bench.stamp}", "checkpoint_seconds": source.checkpoint_seconds}
+    settings = load.with_partitions(bench.kafka(), source.partitions)
+    settings = settings.model_copy(update={"worker": settings.worker.model_copy(update=options)})
+    load.provision(settings, catalog_of(topic, table, pipeline))
+    share = str(source.partitions // members)
+    command = [*_script("worker"), settings.model_dump_json(), topic, table, pipeline, share]
+    run = bench.catch_up(name, [command] * members, bench.events * source.length)
+    return result_of(name, run, f"checkpoints every {source.checkpoint_seconds:g} s")
 
 
 def raw_consume(bench: Bench) -> Result:
     """Consuming without decoding: the upper limit."""
     topic = bench.topic(FEW_KEYS)
     command = [*_script("raw"), bench.kafka().kafka.brokers, topic, f"bench-raw-{bench.stamp}"]
-    runs = [bench.catch_up("raw-consume", [command]) for _ in range(bench.repeats)]
-    return result_of("raw-consume", runs, "confluent-kafka consume(), nothing decoded")
+    run = bench.catch_up("raw-consume", [command])
+    return result_of("raw-consume", run, "confluent-kafka consume(), nothing decoded")
 
 
 def stock_faust(bench: Bench) -> Result:
@@ -63,7 +88,7 @@ def stock_faust(bench: Bench) -> Result:
     group = f"bench-faust-{bench.stamp}"
     command = [*_script("faust"), bench.kafka().kafka.brokers, topic, group, READING, str(PARTITIONS)]
     run = bench.catch_up("faust", [command], int(bench.events * ONE_BY_ONE_SHARE))
-    return result_of("faust", [run], "windowed table in memory, fastavro")
+    return result_of("faust", run, "windowed table in memory, fastavro")
 
 
 def _python_peer(bench: Bench, name: str, topic: str, share: float, note: str, *arguments: str) -> Result:
@@ -73,7 +98,7 @@ def _python_peer(bench: Bench, name: str, topic: str, share: float, note: str, *
     group = f"bench-{name}-{bench.stamp}"
     command = [python, script, bench.kafka().kafka.brokers, topic, group, *arguments]
     run = bench.catch_up(name, [command], int(bench.events * share))
-    return result_of(name, [run], f"{environments.PACKAGES[name][0]}, {note}")
+    return result_of(name, run, f"{environments.PACKAGES[name][0]}, {note}")
 
 
 def quix_streams(bench: Bench) -> Result:
@@ -102,33 +127,34 @@ def csp(bench: Bench) -> Result:
 
 def kafka_streams(bench: Bench) -> Result:
     """Kafka Streams."""
-    program = jvm.command("kafka-streams", "KafkaStreamsPeer", bench.build / "bench-classes")
+    program = jvm.command(("kafka-streams",), "KafkaStreamsPeer", bench.build / "bench-classes")
     topic, kafka = bench.topic(FEW_KEYS), bench.kafka().kafka
     group = f"bench-kafka-streams-{bench.stamp}"
     output = f"{group}-minutes"
     load.create_topic(kafka, output, PARTITIONS)
     arguments = [kafka.brokers, topic, READING, group, output, _state(bench, group), str(KAFKA_STREAMS_THREADS)]
     run = bench.catch_up("kafka-streams", [[*program, *arguments]], int(bench.events * KAFKA_STREAMS_SHARE))
-    return result_of("kafka-streams", [run], f"{KAFKA_STREAMS_THREADS} threads, at least once, RocksDB")
+    return result_of("kafka-streams", run, f"{KAFKA_STREAMS_THREADS} threads, at least once, RocksDB")
 
 
 def flink(name: str, source: Input, bench: Bench, *, backend: str = "hashmap") -> Result:
     """Measure Flink with the number of slots that is faster in wall time."""
-    program = jvm.command("flink", "FlinkPeer", bench.build / "bench-classes")
+    program = jvm.command(("flink",), "FlinkPeer", bench.build / "bench-classes")
     topic, brokers, seconds = bench.topic(source), bench.kafka().kafka.brokers, source.checkpoint_seconds
-    found = {}
-    for slots in FLINK_SLOTS:
+    runs = {}
+    for slots in bench.sizes.flink_slots:
         case = f"{name}-{slots}"
         arguments = [brokers, topic, READING, f"bench-{case}-{bench.stamp}", backend, _state(bench, case)]
         command = [*program, *arguments, str(slots), f"{seconds * 1000:.0f}"]
-        found[slots] = bench.catch_up(case, [command], bench.events * source.length)
-    best = max(found, key=lambda slots: found[slots].span.events_per_second)
-    speeds = ", ".join(f"{n} slot{'s' * (n > 1)} {r.span.events_per_second:,.0f} /s" for n, r in found.items())
-    return result_of(name, [found[best]], f"local, {backend} state, checkpoints every {seconds:g} s; {speeds}")
+        runs[slots] = bench.catch_up(case, [command], bench.events * source.length)
+    best = max(runs, key=lambda slots: runs[slots].span.events_per_second)
+    speeds = ", ".join(f"{flink_jobs.slots_text(n)} {r.span.events_per_second:,.0f} /s" for n, r in runs.items())
+    return result_of(name, runs[best], f"local, {backend} state, checkpoints every {seconds:g} s; {speeds}")
 
 
 def _measured_call(bench: Bench, name: str, module: str, function: str, settings: str) -> Result:
-    command = [*_script("call"), module, function, settings]
+    python = [] if bench.release == THIS_RELEASE else [str(bench.release.python)]
+    command = [*_script("call"), module, function, settings, *python]
     row = json.loads(processes.call(command, bench.log(name), ENVIRONMENT))
     return Result(name, row["rows"], row["seconds"], row["cpu_seconds"], row["peak_mb"], row.get("note", ""))
 
@@ -207,37 +233,54 @@ def _state(bench: Bench, name: str) -> str:
     return str(bench.build / "bench-state" / name)
 
 
-CASES: Mapping[str, Callable[[Bench], Result]] = {
-    # Each Flink case follows the worker's, because the speed of shared machines drifts.
-    "worker-1k": partial(worker, "worker-1k", FEW_KEYS),
-    "flink": partial(flink, "flink", FEW_KEYS),
-    "worker-long": partial(worker, "worker-long", LONG_LOG),
-    "flink-long": partial(flink, "flink-long", LONG_LOG),
-    "worker-100k": partial(worker, "worker-100k", MANY_KEYS),
-    "flink-100k": partial(flink, "flink-100k", MANY_KEYS),
-    "flink-rocksdb-100k": partial(flink, "flink-rocksdb-100k", MANY_KEYS, backend="rocksdb"),
-    "worker-100k-long": partial(worker, "worker-100k-long", MANY_KEYS_LONG),
-    "flink-100k-long": partial(flink, "flink-100k-long", MANY_KEYS_LONG),
-    "worker-2-processes": partial(worker, "worker-2-processes", FEW_KEYS, members=2),
-    "faust": stock_faust,
-    "quix": quix_streams,
-    "bytewax": bytewax,
-    "pathway": pathway,
-    "csp": csp,
-    "kafka-streams": kafka_streams,
-    "raw-consume": raw_consume,
-    "import-csv": import_csv,
-    "import-parquet": import_parquet,
-    "gateway-avro": gateway_avro,
-    "gateway-typed": gateway_typed,
-    "gateway-ndjson": gateway_ndjson,
-    "gateway-mqtt": gateway_mqtt,
-    "gateway-baseline": gateway_baseline,
-    "sink": sink,
-    "sink-per-row": sink_per_row,
-    "query": query,
-    "query-numeric": query_numeric,
-    "query-driver": query_driver,
+def _worker_case(name: str, source: Input, group: str, runs: int = SHORT_RUNS, **options: Any) -> dict[str, Case]:
+    measure = partial(worker, name, source, **options)
+    return {name: Case(measure, group, runs, prepare=lambda bench: bench.topic(source))}
+
+
+def _flink_case(name: str, source: Input, group: str, backend: str = "hashmap") -> dict[str, Case]:
+    return {name: Case(partial(flink, name, source, backend=backend), group)}
+
+
+HEADLINE: Mapping[str, Case] = {
+    "backfill": Case(backfill.measure_fluvial, "backfill", has_releases=True, prepare=backfill.prepare),
+    "flink-backfill": Case(backfill.measure_flink, "backfill"),
+    "live": Case(live.measure_fluvial, "live", has_releases=True),
+    "flink-live": Case(live.measure_flink, "live"),
+    "visibility": Case(visibility.measure_visibility, "visibility", has_releases=True),
+    **_worker_case("worker-long", LONG_LOG, "long", runs=1),
+    **_flink_case("flink-long", LONG_LOG, "long"),
+    **_worker_case("worker-100k-long", MANY_KEYS_LONG, "100k-long", runs=1),
+    **_flink_case("flink-100k-long", MANY_KEYS_LONG, "100k-long"),
+    "gateway-avro": Case(gateway_avro, "gateway", has_releases=True),
+    "gateway-ndjson": Case(gateway_ndjson, "gateway", has_releases=True),
+}
+PEERS: Mapping[str, Case] = {
+    **_worker_case("worker-1k", FEW_KEYS, "1k"),
+    **_flink_case("flink", FEW_KEYS, "1k"),
+    **_worker_case("worker-2-processes", FEW_KEYS, "1k", members=2),
+    "faust": Case(stock_faust, "1k"),
+    "quix": Case(quix_streams, "1k"),
+    "bytewax": Case(bytewax, "1k"),
+    "pathway": Case(pathway, "1k"),
+    "csp": Case(csp, "1k"),
+    "kafka-streams": Case(kafka_streams, "1k"),
+    "raw-consume": Case(raw_consume, "1k", SHORT_RUNS),
+    **_worker_case("worker-100k", MANY_KEYS, "100k"),
+    **_flink_case("flink-100k", MANY_KEYS, "100k"),
+    **_flink_case("flink-rocksdb-100k", MANY_KEYS, "100k", "rocksdb"),
+}
+PARTS: Mapping[str, Case] = {
+    "import-csv": Case(import_csv, "import"),
+    "import-parquet": Case(import_parquet, "import"),
+    "gateway-typed": Case(gateway_typed, "gateway", has_releases=True),
+    "gateway-mqtt": Case(gateway_mqtt, "gateway"),
+    "gateway-baseline": Case(gateway_baseline, "gateway"),
+    "sink": Case(sink, "sink"),
+    "sink-per-row": Case(sink_per_row, "sink"),
+    "query": Case(query, "query"),
+    "query-numeric": Case(query_numeric, "query"),
+    "query-driver": Case(query_driver, "query"),
 }
 
 # Each differs from worker-1k in one respect.
@@ -250,9 +293,24 @@ _INPUTS = {
     "late": Input(fault="late"),
     "duplicates": Input(fault="duplicate"),
 }
-COSTS: Mapping[str, Callable[[Bench], Result]] = {
-    "worker-1k": CASES["worker-1k"],
-    **{name: partial(worker, name, source) for name, source in _INPUTS.items()},
-    **{name: partial(worker, name, FEW_KEYS, pipeline=name) for name in ("hopping", "sessions", "top")},
-    **{name: partial(worker, name, Input(fields=4), pipeline=name) for name in ("four-fields", "meters")},
+COSTS: dict[str, Case] = {"worker-1k": PEERS["worker-1k"]}
+for _name, _source in _INPUTS.items():
+    COSTS |= _worker_case(_name, _source, "1k")
+for _name in ("hopping", "sessions", "top", "four-fields", "meters"):
+    COSTS |= _worker_case(
+        _name, Input(fields=4) if _name in ("four-fields", "meters") else FEW_KEYS, "1k", pipeline=_name
+    )
+
+NEXMARK: dict[str, Case] = {}
+for _name in nexmark.QUERIES:
+    NEXMARK[f"nexmark-{_name}"] = Case(partial(nexmark.measure_fluvial, _name), _name, prepare=nexmark.prepare)
+    NEXMARK[f"flink-nexmark-{_name}"] = Case(partial(nexmark.measure_flink, _name), _name)
+
+SUITES: Mapping[str, Mapping[str, Case]] = {
+    "headline": HEADLINE,
+    "peers": PEERS,
+    "parts": PARTS,
+    "costs": COSTS,
+    "nexmark": NEXMARK,
 }
+CASES: Mapping[str, Case] = {name: case for suite in SUITES.values() for name, case in suite.items()}

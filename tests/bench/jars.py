@@ -46,6 +46,11 @@ ROOTS = {
         "org.apache.flink:flink-connector-kafka:5.0.0-2.2",
         AVRO,
     ),
+    # The others are added to Flink's class path.
+    "cassandra-driver": ("org.apache.cassandra:java-driver-core-shaded:4.19.0",),
+    "flink-sql": tuple(
+        f"org.apache.flink:flink-table-{m}:2.3.0" for m in ("api-java-bridge", "runtime", "planner-loader")
+    ),
 }
 HEADER = """\
 # The jars of the systems that `make bench` compares: group:name:packaging[:classifier]:version = SHA-256.

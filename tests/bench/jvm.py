@@ -1,6 +1,8 @@
 """Java programs for comparison, compiled with ecj and run by the servers' Java runtime."""
 
 import subprocess
+from collections.abc import Sequence
+from functools import cache
 from pathlib import Path
 
 import jars
@@ -8,7 +10,6 @@ import jars
 from fluvial.cluster.java import find_java
 
 SOURCES = Path(__file__).resolve().with_name("java")
-SHARED = ("Progress.java", "Reading.java")
 JAVA_RELEASE = "17"
 HEAP = ("-Xmx2g", "-XX:+UseParallelGC")  # the collector for throughput
 # Flink's closure cleaner and its old version of Kryo access these packages.
@@ -25,22 +26,28 @@ class CompilationError(Exception):
     """A Java program does not compile; the message is the compiler's output."""
 
 
-def command(peer: str, main_class: str, build: Path) -> list[str]:
-    """Compile a program into ``build`` and return the beginning of its command line.
+@cache
+def command(peers: Sequence[str], main_class: str, build: Path) -> tuple[str, ...]:
+    """Return the beginning of a program's command line; ``peers`` are sections of the lock file.
+
+    The program is compiled into ``build`` if a source or the lock file has changed.
 
     Raises:
         CompilationError: the compiler reported errors.
         ClusterError: the download of a jar failed.
     """
-    java = str(find_java())
-    classpath = ":".join(str(jar) for jar in jars.jars_of(peer))
-    classes = build / peer
-    sources = [str(SOURCES / name) for name in (*SHARED, f"{main_class}.java")]
-    compiler = [java, "-jar", str(jars.compiler_jar()), f"-{JAVA_RELEASE}", "-nowarn", "-proc:none"]
-    done = subprocess.run(
-        [*compiler, "-cp", classpath, "-d", str(classes), *sources], capture_output=True, text=True, check=False
-    )
-    if done.returncode != 0:
-        raise CompilationError(done.stderr or done.stdout)
+    java, classes = str(find_java()), build / main_class
+    libraries = [str(jar) for peer in peers for jar in jars.jars_of(peer)]
+    main_file = classes / f"{main_class}.class"
+    if not main_file.exists() or any(f.stat().st_mtime > main_file.stat().st_mtime for f in SOURCES.iterdir()):
+        compiler = [java, "-XX:TieredStopAtLevel=1", "-jar", str(jars.compiler_jar()), f"-{JAVA_RELEASE}"]
+        # The compiler finds the other sources that a program uses in the class path.
+        options = ["-nowarn", "-proc:none", "-cp", ":".join([str(SOURCES), *libraries]), "-d", str(classes)]
+        done = subprocess.run(
+            [*compiler, *options, str(SOURCES / f"{main_class}.java")], capture_output=True, text=True, check=False
+        )
+        if done.returncode != 0:
+            main_file.unlink(missing_ok=True)
+            raise CompilationError(done.stderr or done.stdout)
     opened = [flag for package in OPENED for flag in ("--add-opens", f"{package}=ALL-UNNAMED")]
-    return [java, *HEAP, *opened, "-cp", f"{classes}:{classpath}", main_class]
+    return (java, *HEAP, *opened, "-cp", ":".join([str(classes), *libraries]), main_class)

@@ -2,7 +2,7 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cache
 
 import numpy as np
@@ -55,10 +55,11 @@ def create_topic(kafka: KafkaSettings, name: str, partitions: int) -> None:
         future.result()
 
 
-def delete_topics(kafka: KafkaSettings, prefix: str) -> None:
+def delete_topics(kafka: KafkaSettings, prefix: str, except_for: Collection[str] = ()) -> None:
     """Delete every topic whose name begins with ``prefix``."""
     admin = AdminClient(librdkafka_config(kafka))
-    names = [name for name in admin.list_topics(timeout=TIMEOUT_SECONDS).topics if name.startswith(prefix)]
+    topics = admin.list_topics(timeout=TIMEOUT_SECONDS).topics
+    names = [name for name in topics if name.startswith(prefix) and name not in except_for]
     if names:
         for future in admin.delete_topics(names).values():
             future.result()

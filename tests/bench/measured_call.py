@@ -1,4 +1,4 @@
-"""Run a function that measures itself, and print its result: ``measured_call.py MODULE FUNCTION SETTINGS``."""
+"""Run a function that measures itself, and print its result: ``measured_call.py MODULE FUNCTION SETTINGS [ARGUMENT …]``."""
 
 import json
 import sys
@@ -13,11 +13,11 @@ from fluvial.settings import Settings
 SECTIONS = {"queries": "cassandra", "sink": "cassandra"}
 
 
-def main(module: str, function: str, settings: str) -> None:
+def main(module: str, function: str, settings: str, *arguments: str) -> None:
     """Call the function, and add the peak memory, measured as for all other cases."""
     parsed = Settings.model_validate_json(settings)
     section = SECTIONS.get(module)
-    measured = getattr(import_module(module), function)(getattr(parsed, section) if section else parsed)
+    measured = getattr(import_module(module), function)(getattr(parsed, section) if section else parsed, *arguments)
     print(json.dumps({**asdict(measured), "peak_mb": peak_mb("self")}))
 
 

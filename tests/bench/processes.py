@@ -8,15 +8,18 @@ import queue
 import subprocess
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, TypeAlias
 
+import psutil
 from spans import Sample, Span, span_of
 
 STALL_SECONDS = 60.0
 END_SECONDS = 10.0
+POLL_SECONDS, MEMORY_POLL_SECONDS = 0.05, 1.0
 Child: TypeAlias = "subprocess.Popen[bytes]"
 Lines: TypeAlias = "queue.SimpleQueue[tuple[int, str | None]]"
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
@@ -45,6 +48,41 @@ class Run:
     span: Span
     whole: Span
     peak_mb: float
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The wall time and CPU time of a command, and the peak memory of its processes in the order of their start."""
+
+    seconds: float
+    cpu_seconds: float
+    peaks_mb: tuple[float, ...]
+
+    @property
+    def peak_mb(self) -> float:
+        """The sum of the peaks."""
+        return sum(self.peaks_mb)
+
+
+@dataclass(frozen=True, slots=True)
+class Service:
+    """A running command, and the file that it logs to."""
+
+    child: Child
+    log: Path
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of its running processes."""
+        return sum(cpu_seconds(pid) for pid in _family(self.child.pid))
+
+    def peak_mb(self) -> float:
+        """Return the sum of the peak memory of its running processes."""
+        return sum(peak_mb(pid) for pid in _family(self.child.pid))
+
+    def require_running(self) -> None:
+        """Raise `MeasuredFailedError` if the command has ended."""
+        if self.child.poll() is not None:
+            raise MeasuredFailedError(f"a service exited with status {self.child.returncode}: {_quote(self.log)}")
 
 
 def cpu_seconds(pid: int) -> float:
@@ -107,6 +145,47 @@ def call(command: Sequence[str], log: Path, environment: Mapping[str, str]) -> s
     if child.returncode != 0 or not lines:
         raise MeasuredFailedError(f"{command[1]} exited with status {child.returncode}: {_quote(log)}")
     return lines[-1]
+
+
+@contextmanager
+def serve(command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None) -> Iterator[Service]:
+    """Run a command during a ``with`` block. ``environment`` is complete; None is that of this process."""
+    with log.open("ab") as output:
+        child = subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, cwd=log.parent, env=environment
+        )
+    try:
+        yield Service(child, log)
+    finally:
+        _end(child)
+
+
+def measure(command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None) -> Usage:
+    """Run a command to its end, as `serve` does.
+
+    Raises:
+        MeasuredFailedError: it failed.
+    """
+    started, polled_at, peaks = time.perf_counter(), 0.0, dict[int, float]()
+    with serve(command, log, environment) as service:
+        child = service.child
+        while not (ended := os.wait4(child.pid, os.WNOHANG))[0]:
+            if time.perf_counter() - polled_at >= MEMORY_POLL_SECONDS:
+                polled_at = time.perf_counter()
+                for pid in _family(child.pid):
+                    with suppress(OSError):  # it has just ended
+                        peaks[pid] = max(peaks.get(pid, 0.0), peak_mb(pid))
+            time.sleep(POLL_SECONDS)
+        seconds, (_, status, resources) = time.perf_counter() - started, ended
+        child.returncode = os.waitstatus_to_exitcode(status)
+    if child.returncode != 0:
+        raise MeasuredFailedError(f"{Path(command[0]).name} exited with status {child.returncode}: {_quote(log)}")
+    return Usage(seconds, resources.ru_utime + resources.ru_stime, tuple(peaks.values()))
+
+
+def _family(pid: int) -> list[int]:
+    """Return a process and its descendants."""
+    return [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
 
 
 def _start(command: Sequence[str], folder: Path, errors: IO[bytes], environment: Mapping[str, str]) -> Child:

@@ -5,75 +5,60 @@ from dataclasses import dataclass
 from typing import Any
 
 from bench import Result
+from releases import OTHER
 
 Results = Mapping[str, Result]
 BASE = "worker-1k"
-PER_ROW = "sink-per-row"
-NAME_WIDTH, WIDTH = 19, 14
+NAME_WIDTH, WIDTH = 22, 14
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A performance target: ``found`` of the rows in ``needs`` must be at least ``at_least`` and at most ``at_most``."""
+    """A performance target: ``figure`` of the rows in ``needs`` must be at least ``at_least`` and at most ``at_most``."""
 
     text: str
     needs: tuple[str, ...]
-    found: Callable[[Results], float]
+    figure: Callable[[Results], float]
     at_least: float = 0.0
     at_most: float = float("inf")
 
     def holds(self, results: Results) -> bool:
         """Return whether the target is met."""
-        return self.at_least <= self.found(results) <= self.at_most
+        return self.at_least <= self.figure(results) <= self.at_most
 
 
-def _wall(name: str) -> Callable[[Results], float]:
-    return lambda results: results[name].events_per_second
+def _faster(name: str, other: str, times: float) -> Target:
+    return Target(
+        f"{name} ÷ {other}",
+        (name, other),
+        lambda results: results[name].events_per_second / results[other].events_per_second,
+        at_least=times,
+    )
 
 
-def _per_cpu(name: str) -> Callable[[Results], float]:
-    return lambda results: results[name].events_per_cpu_second
+def _cheaper(name: str, other: str, times: float) -> Target:
+    return Target(
+        f"{name} ÷ {other}, per CPU second",
+        (name, other),
+        lambda results: results[name].events_per_cpu_second / results[other].events_per_cpu_second,
+        at_least=times,
+    )
 
 
-def _times(name: str, other: str) -> Callable[[Results], float]:
-    return lambda results: results[name].events_per_second / results[other].events_per_second
+def _largest_process(results: Results) -> float:
+    return max(mb for name, mb in results["backfill"].figures.items() if name.startswith("peak MB of process"))
 
 
-def _times_per_cpu(name: str, other: str) -> Callable[[Results], float]:
-    return lambda results: results[name].events_per_cpu_second / results[other].events_per_cpu_second
-
-
-def _peak(name: str) -> Callable[[Results], float]:
-    return lambda results: results[name].peak_mb
-
-
-_MANY_KEYS = ("worker-100k", "flink-100k")
+# The ratios to another release are meant for commit 2a48da6.
+_GAINS = {"backfill": 6, "live": 2.5, "replay": 3, "gateway-ndjson": 3, "gateway-avro": 2}
+_WORKERS = {"worker-long": "flink-long", "worker-100k-long": "flink-100k-long"}
 TARGETS = (
-    Target("worker-1k, events per CPU second", ("worker-1k",), _per_cpu("worker-1k"), at_least=1.4e6),
-    Target("worker-1k, events per second", ("worker-1k",), _wall("worker-1k"), at_least=1.8e6),
-    Target("worker-100k, events per CPU second", ("worker-100k",), _per_cpu("worker-100k"), at_least=0.7e6),
-    Target("worker-1k, MB at its peak", ("worker-1k",), _peak("worker-1k"), at_most=500),
-    Target("worker-100k, MB at its peak", ("worker-100k",), _peak("worker-100k"), at_most=500),
-    Target("worker-1k ÷ faust", ("worker-1k", "faust"), _times("worker-1k", "faust"), at_least=300),
-    Target(
-        "worker-1k ÷ kafka-streams", ("worker-1k", "kafka-streams"), _times("worker-1k", "kafka-streams"), at_least=5
-    ),
-    Target("worker-1k ÷ flink", ("worker-1k", "flink"), _times("worker-1k", "flink"), at_least=2),
-    Target(
-        "worker-1k ÷ flink, per CPU second", ("worker-1k", "flink"), _times_per_cpu("worker-1k", "flink"), at_least=3
-    ),
-    Target("worker-100k ÷ flink-100k", _MANY_KEYS, _times(*_MANY_KEYS), at_least=1.5),
-    Target("worker-100k ÷ flink-100k, per CPU second", _MANY_KEYS, _times_per_cpu(*_MANY_KEYS), at_least=2.5),
-    Target("query-numeric, rows per second", ("query-numeric",), _wall("query-numeric"), at_least=300e3),
-    Target("query ÷ query-driver", ("query", "query-driver"), _times("query", "query-driver"), at_least=2),
-    Target("import-parquet, events per second", ("import-parquet",), _wall("import-parquet"), at_least=300e3),
-    Target("import-csv, events per second", ("import-csv",), _wall("import-csv"), at_least=150e3),
-    Target("gateway-avro, events per second", ("gateway-avro",), _wall("gateway-avro"), at_least=150e3),
-    Target("gateway-typed, events per second", ("gateway-typed",), _wall("gateway-typed"), at_least=60e3),
-    Target("gateway-ndjson, events per second", ("gateway-ndjson",), _wall("gateway-ndjson"), at_least=40e3),
-    Target("gateway-mqtt, messages per second", ("gateway-mqtt",), _wall("gateway-mqtt"), at_least=15e3),
-    Target("sink, rows per second", ("sink",), _wall("sink"), at_least=100e3),
-    Target("sink ÷ sink-per-row", ("sink", PER_ROW), _times("sink", PER_ROW), at_least=10),
+    *(_faster(name, name + OTHER, times) for name, times in _GAINS.items()),
+    Target("backfill, MB of the largest process", ("backfill",), _largest_process, at_most=1_000),
+    _faster("backfill", "flink-backfill", 3),
+    _faster("live", "flink-live", 3),
+    *(_faster(worker, flink, 2.5) for worker, flink in _WORKERS.items()),
+    *(_cheaper(worker, flink, 3) for worker, flink in _WORKERS.items()),
 )
 
 
@@ -99,12 +84,22 @@ def as_json(results: Results, skipped: Mapping[str, str]) -> list[dict[str, Any]
         if r.whole:
             row["events_per_second_with_warm_up"] = round(r.whole.events_per_second)
             row["events_per_cpu_second_with_warm_up"] = round(r.whole.events_per_cpu_second)
+        if r.figures:
+            row["figures"] = {name: round(figure, 3) for name, figure in r.figures.items()}
         if r.note:
             row["note"] = r.note
         rows.append(row)
     figures = ("events_per_second", "events_per_cpu_second", "peak_mb", "ratio", "ratio_per_cpu_second")
     rows += [{"name": name, **dict.fromkeys(figures), "skipped": why} for name, why in skipped.items()]
     return rows
+
+
+def run_text(result: Result, seconds: float) -> str:
+    """Return what is printed after a run that took ``seconds`` with its preparation."""
+    rates = f"{result.events_per_second:,.0f} /s, {result.events_per_cpu_second:,.0f} per CPU second"
+    summary = "; ".join(filter(None, (f"{result.name}: {rates}, {result.peak_mb:,.0f} MB", result.note)))
+    figures = [f"    {name}: {figure:,.{0 if figure >= 1_000 else 1}f}" for name, figure in result.figures.items()]
+    return "\n".join([f"{summary} ({seconds:.0f} s)", *figures])
 
 
 def table(results: Sequence[Result], base: Result | None) -> str:
@@ -127,7 +122,7 @@ def targets(results: Results) -> str:
         if all(name in results for name in target.needs):
             bound = f"≥ {target.at_least:,.10g}" if target.at_least else f"≤ {target.at_most:,.10g}"
             lines.append(
-                f"{'met   ' if target.holds(results) else 'MISSED'}  {target.text}: {target.found(results):,.4g} ({bound})"
+                f"{'met   ' if target.holds(results) else 'MISSED'}  {target.text}: {target.figure(results):,.4g} ({bound})"
             )
     return "\n".join(lines)
 

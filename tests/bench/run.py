@@ -1,8 +1,8 @@
 """Benchmark of fluvial and comparable systems on this machine: ``python tests/bench/run.py``, or ``make bench``.
 
-Each case is one process (or two) that reads an existing topic to its end. Wall time, CPU time and peak memory are measured
-from outside, in the same way for all, from the moment when it has processed a fifth of the events until it has processed all
-of them. The first fifth is the warm-up: process start, group join, JIT compilers of the JVM, loading of compiled kernels.
+Wall time, CPU time and peak memory are measured from outside, in the same way for all. Backfills count from the start of the
+process to its end. For a worker alone and its peers, the first fifth of the events is the warm-up: process start, group join,
+JIT compilers of the JVM, loading of compiled kernels.
 """
 
 import argparse
@@ -11,68 +11,135 @@ import os
 import platform
 import sys
 import time
+from collections.abc import Iterator, Sequence
+from dataclasses import fields, replace
 from pathlib import Path
 
 import report
-from bench import Bench, Result
-from cases import CASES, COSTS
+from bench import Bench, Result, Sizes, median_result
+from cases import CASES, SUITES
 from environments import UnavailableError
+from releases import ROOT, THIS_RELEASE, Release, other_release
 
-EVENTS = 5_000_000
-QUICK_EVENTS = 1_000_000
-REPEATS = 3
-KNOWN = {**CASES, **COSTS}
-ROOT = Path(__file__).resolve().parents[2]
+QUICK = Sizes(events=1_000_000, backfill_events=1_000_000, live_steps=1, nexmark_bids=500_000)
 
 
 def main() -> int:
-    """Measure, print results and targets, and write ``build/bench.json``; return 1 if a case failed."""
+    """Measure, print results and targets, and write them as JSON; return 1 if a case failed."""
     options = _options()
-    names = options.only.split(",") if options.only else list(COSTS if options.costs else CASES)
-    if unknown := [n for n in names if n not in KNOWN]:
-        _echo(f"unknown case {unknown[0]}; available: {', '.join(KNOWN)}")
+    names = options.only.split(",") if options.only else list(SUITES[options.suite])
+    if unknown := [n for n in names if n not in CASES]:
+        _echo(f"unknown case {unknown[0]}; available: {', '.join(CASES)}")
         return 2
-    events = options.events or (QUICK_EVENTS if options.quick else EVENTS)
+    chosen_sizes = {f.name: size for f in fields(Sizes) if (size := getattr(options, f.name)) is not None}
+    sizes = replace(QUICK if options.quick else Sizes(), **chosen_sizes)
     build = ROOT / "build"
     build.mkdir(exist_ok=True)
-    _echo(_machine())
-    bench = Bench(build, events, 1 if options.quick else options.repeats, _echo)
-    results: dict[str, Result] = {}
-    skipped: dict[str, str] = {}
-    failed = False
     try:
-        for name in names:
-            started = time.monotonic()
-            try:
-                results[name] = r = KNOWN[name](bench)
-            except UnavailableError as e:
-                skipped[name] = str(e)
-                _echo(f"{name}: skipped: {e}")
-            except Exception as e:
-                skipped[name], failed = f"{type(e).__name__}: {e}", True
-                _echo(f"{name}: failed: {type(e).__name__}: {e}")
-            else:
-                _echo(f"{name}: {r.events_per_second:,.0f} /s ({time.monotonic() - started:.0f} s)")
+        releases = [THIS_RELEASE, *([other_release(options.against, build, _echo)] if options.against else [])]
+    except UnavailableError as error:
+        _echo(f"--against: {error}")
+        return 2
+    _echo(_machine())
+    bench = Bench(build, sizes, _echo, options.cluster)
+    try:
+        if options.prepare:
+            for prepare in filter(None, dict.fromkeys(CASES[name].prepare for name in names)):
+                prepare(bench)
+            return 0
+        turns = take_turns(names, releases, options.repeats or (1 if options.quick else None))
+        results, skipped, has_failed = _measure(bench, turns, options.json)
     finally:
         bench.close()
-    explanation = 'the first fifth of each run is warm-up, which only the columns "with warm-up" include'
-    print(f"\n{_machine()}\n{events:,} events in the input topics; {explanation}\n")
+    print(f"\n{_machine()}\n{sizes}\n")
     print(report.table(list(results.values()), results.get(report.BASE)))
     print(f"\n{report.targets(results)}")
-    target = build / "bench.json"
-    target.write_text(json.dumps(report.as_json(results, skipped), indent=1) + "\n")
-    print(f"\nwrote {target.relative_to(ROOT)}")
-    return int(failed)
+    print(*(f"no result of {name}: {reason}" for name, reason in skipped.items()), f"wrote {options.json}", sep="\n")
+    return int(has_failed)
+
+
+def take_turns(names: Sequence[str], releases: Sequence[Release], repeats: int | None) -> Iterator[tuple[str, Release]]:
+    """Yield the runs in their order: group by group, and within a group round by round."""
+    for group in dict.fromkeys(CASES[name].group for name in names):
+        runs = {name: repeats or CASES[name].runs for name in names if CASES[name].group == group}
+        for round_number in range(max(runs.values())):
+            for name in (name for name, count in runs.items() if round_number < count):
+                for release in releases if CASES[name].has_releases else releases[:1]:
+                    yield name, release
+
+
+def _measure(
+    bench: Bench, turns: Iterator[tuple[str, Release]], file: Path
+) -> tuple[dict[str, Result], dict[str, str], bool]:
+    """Return the medians, why cases have no result, and whether one failed. ``file`` is written after each run."""
+    runs: dict[str, list[Result]] = {}
+    results: dict[str, Result] = {}
+    skipped: dict[str, str] = {}
+    has_failed = False
+    for case, bench.release in turns:
+        name, started = case + bench.release.suffix, time.monotonic()
+        if name in skipped:
+            continue
+        try:
+            result = replace(CASES[case].measure(bench), name=name)
+        except UnavailableError as e:
+            skipped[name] = str(e)
+            _echo(f"{name}: skipped: {e}")
+        except Exception as e:
+            skipped[name], has_failed = f"{type(e).__name__}: {e}", True
+            _echo(f"{name}: failed: {type(e).__name__}: {e}")
+        else:
+            runs.setdefault(name, []).append(result)
+            results[name] = median_result(runs[name])
+            _echo(report.run_text(result, time.monotonic() - started))
+        file.write_text(json.dumps(report.as_json(results, skipped), indent=1) + "\n")
+    return results, skipped, has_failed
 
 
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--only", metavar="NAME,NAME", help=f"only measure these cases: {', '.join(KNOWN)}")
-    parser.add_argument("--costs", action="store_true", help="measure the worker with other inputs and windows")
-    parser.add_argument("--repeats", type=int, default=REPEATS, help=f"runs of fast cases (default {REPEATS})")
-    parser.add_argument("--events", type=int, help=f"events in an input topic (default {EVENTS:,})")
-    parser.add_argument("--quick", action="store_true", help=f"{QUICK_EVENTS:,} events, one run per case")
+    add, usual = parser.add_argument, Sizes()
+    add("--suite", choices=list(SUITES), default="headline", help="the cases to measure (default: headline)")
+    add("--costs", dest="suite", action="store_const", const="costs", help="the same as --suite costs")
+    add("--only", metavar="NAME,NAME", help=f"only measure these cases: {', '.join(CASES)}")
+    add("--against", metavar="PATH|REVISION", help="also measure another release, in turns, as NAME@other")
+    add("--repeats", type=_positive, help="runs of each case (default: 3 of short ones, otherwise 1)")
+    add("--cluster", type=Path, metavar="FOLDER", help="use the running servers of this .fluvial folder")
+    add("--prepare", action="store_true", help="only fill the input topics, which are kept for later runs")
+    add("--json", type=Path, default=ROOT / "build" / "bench.json", help="file of the results (build/bench.json)")
+    add("--quick", action="store_true", help="small inputs, and one run per case")
+    add(
+        "--events", type=_positive, help=f"events for the worker alone ({usual.events:,}); long runs have 4 or 10 times"
+    )
+    add("--backfill-events", type=_positive, help=f"events of the backfill ({usual.backfill_events:,})")
+    add("--backfill-sensors", type=_positive, help=f"its sensors, of four series each ({usual.backfill_sensors:,})")
+    add(
+        "--live-series",
+        type=_series_by_case,
+        metavar="N,NAME=N",
+        help=f"series at the start of the search, of all live cases or of one ({usual.live_series['']:,})",
+    )
+    add("--live-steps", type=_positive, help=f"steps of that search, a minute each ({usual.live_steps})")
+    add("--nexmark-bids", type=_positive, help=f"bids of Nexmark ({usual.nexmark_bids:,})")
+    add("--flink-slots", type=_numbers, metavar="N,N", help="slots that Flink tries; the faster counts (1,2)")
     return parser.parse_args()
+
+
+def _positive(text: str) -> int:
+    if not text.replace("_", "").isdecimal() or int(text) < 1:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a positive number")
+    return int(text)
+
+
+def _numbers(text: str) -> tuple[int, ...]:
+    return tuple(map(_positive, text.split(",")))
+
+
+def _series_by_case(text: str) -> dict[str, int]:
+    series = {name: _positive(number) for name, _, number in (item.rpartition("=") for item in text.split(","))}
+    if unknown := [name for name in series if name and name.partition("@")[0] not in CASES]:
+        raise argparse.ArgumentTypeError(f"{unknown[0]} is no case; use live, live@other or flink-live")
+    return {**Sizes().live_series, **series}
 
 
 def _machine() -> str:

@@ -44,17 +44,19 @@ def test_no_ratio_without_the_worker() -> None:
 
 
 def test_only_targets_of_measured_rows_are_checked() -> None:
-    text = report.targets(results(WORKER, FAUST))
+    text = report.targets(results(Result("replay", 400, 1.0, 1.0, 1.0), Result("replay@other", 100, 1.0, 1.0, 1.0)))
 
-    assert "met     worker-1k ÷ faust: 400 (≥ 300)" in text
-    assert "flink" not in text
+    assert text == "met     replay ÷ replay@other: 4 (≥ 3)"
 
 
 def test_missed_targets_are_reported() -> None:
-    text = report.targets(results(Result("worker-1k", 1_000_000, 1.0, 1.0, 501.0)))
+    peaks = {"peak MB of process 1": 300.0, "peak MB of process 2": 1_001.0}
+    backfill = Result("backfill", 200, 1.0, 1.0, 1_301.0, figures=peaks)
 
-    assert "MISSED  worker-1k, MB at its peak: 501 (≤ 500)" in text
-    assert "MISSED  worker-1k, events per second: 1e+06 (≥ 1,800,000)" in text
+    text = report.targets(results(backfill, Result("flink-backfill", 100, 1.0, 1.0, 1.0)))
+
+    assert "MISSED  backfill, MB of the largest process: 1,001 (≤ 1,000)" in text
+    assert "MISSED  backfill ÷ flink-backfill: 2 (≥ 3)" in text
 
 
 def test_row_contains_rates_with_warm_up() -> None:

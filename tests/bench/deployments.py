@@ -1,0 +1,82 @@
+"""Deployments of fluvial with topics, groups and a keyspace of their own, which are run through the command line."""
+
+import uuid
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import load
+import processes
+from bench import Bench
+from releases import Release
+
+from fluvial.cassandra import connected
+from fluvial.settings import KafkaSettings, Settings
+
+DROP_SECONDS = 120
+
+
+@dataclass(frozen=True, slots=True)
+class Deployment:
+    """The settings of a deployment, the release that runs its commands, and the file that they log to."""
+
+    settings: Settings
+    release: Release
+    log: Path
+
+    def run(self, *arguments: str) -> processes.Usage:
+        """Run a command of fluvial to its end.
+
+        Raises:
+            MeasuredFailedError: it failed.
+        """
+        return processes.measure(self.command(*arguments), self.log, self.release.environment(self.settings))
+
+    def start(self, *arguments: str) -> AbstractContextManager[processes.Service]:
+        """Run a command of fluvial during a ``with`` block."""
+        return processes.serve(self.command(*arguments), self.log, self.release.environment(self.settings))
+
+    def command(self, *arguments: str) -> list[str]:
+        """Return the command line of a command of fluvial."""
+        return [*self.release.fluvial, *arguments]
+
+
+@contextmanager
+def new_deployment(
+    bench: Bench, name: str, *, kept_input: tuple[str, int] | None = None, **sections: dict[str, object]
+) -> Iterator[Deployment]:
+    """Yield a deployment after `fluvial init`, and delete it afterwards. ``sections`` change its settings.
+
+    ``kept_input`` is a topic and its number of records. If it has that many, it stays for the next deployment of this name.
+    """
+    run_id, prefix = uuid.uuid4().hex[:8], f"bench.{name}."
+    sections["kafka"] = {"topic_prefix": prefix, "id_prefix": f"{prefix}{run_id}."}
+    sections["cassandra"] = {"keyspace": f"bench_{run_id}"}
+    servers = bench.servers()
+    settings = servers.model_copy(
+        update={section: getattr(servers, section).model_copy(update=values) for section, values in sections.items()}
+    )
+    deployment = Deployment(settings, bench.release, bench.log(f"{name}-{run_id}"))
+    _delete_topics(settings.kafka, kept_input)  # of a run that was killed
+    try:
+        deployment.run("init")
+        yield deployment
+    finally:
+        _delete_topics(settings.kafka, kept_input)
+        with connected(settings.cassandra, "write") as session:
+            session.execute(f"DROP KEYSPACE IF EXISTS {settings.cassandra.keyspace}", timeout=DROP_SECONDS)
+
+
+def _delete_topics(kafka: KafkaSettings, kept_input: tuple[str, int] | None) -> None:
+    kept_topics = []
+    if kept_input is not None and load.records_in(kafka, topic := kafka.topic(kept_input[0])) == kept_input[1]:
+        kept_topics.append(topic)
+    load.delete_topics(kafka, kafka.topic_prefix, except_for=kept_topics)
+
+
+def compile_kernels(bench: Bench, deployment: Deployment, pipelines: str) -> None:
+    """Compile the code of a deployment, so that no measured run does. ``pipelines`` names what it declares."""
+    if (deployment.release, pipelines) not in bench.compiled:
+        deployment.run("compile")
+        bench.compiled.add((deployment.release, pipelines))
