@@ -23,7 +23,7 @@ from fluvial.producers.convert.times import TimeRules, times_from_arrow, times_f
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ENCODING_HINT, NOT_UTF8
-from fluvial.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
+from fluvial.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists, is_null
 
 DecimalSeparator = Literal[".", ","]
 DECIMAL_HINT = "for numbers such as 12,5 use --decimal ,; for 1,234.5 use --decimal ."
@@ -113,17 +113,13 @@ def convert_column(
     path = f"{field.name}={name}"
     match field.kind:
         case "text":
-            return _fill_null_texts(_texts(array, field, nulls, invalid, where, path), field, invalid, where)
+            return fill_nulls(_texts(array, field, nulls, invalid, where, path), field, invalid, where)
         case "number":
-            numbers = to_doubles(array, nulls, invalid, where)
-            filled, valid = _fill_nulls(numbers.values, numbers.valid, field, invalid, where)
-            return Doubles(filled, valid)
+            return fill_nulls(to_doubles(array, nulls, invalid, where), field, invalid, where)
         case "integer":
-            whole = to_longs(array, field, nulls, invalid, where)
-            return Longs(*_fill_nulls(whole.values, whole.valid, field, invalid, where))
+            return fill_nulls(to_longs(array, field, nulls, invalid, where), field, invalid, where)
         case "time":
-            times = _times(array, field, rules, nulls, invalid, where)
-            return Longs(*_fill_nulls(times.values, times.valid, field, invalid, where))
+            return fill_nulls(_times(array, field, rules, nulls, invalid, where), field, invalid, where)
         case "texts":
             return _text_lists(array, nulls, invalid, where, path)
         case _:
@@ -152,8 +148,8 @@ def _times(
         shortest = pc.min(pc.binary_length(texts)).as_py()
         possible = [text for text in nulls if shortest is not None and len(text.encode()) >= max(shortest, 1)]
         if possible:
-            is_null = pc.is_in(texts, pa.array(possible, pa.large_string()))
-            texts = pc.if_else(is_null, pa.scalar(None, pa.large_string()), texts)
+            means_null = pc.is_in(texts, pa.array(possible, pa.large_string()))
+            texts = pc.if_else(means_null, pa.scalar(None, pa.large_string()), texts)
         return times_from_text(spans_from_arrow(texts), field.per_second, rules, invalid, where)
     if pa.types.is_integer(array.type) or pa.types.is_floating(array.type):
         array = pc.if_else(pa.array(coded_null(array, nulls)), pa.scalar(None, array.type), array)
@@ -208,25 +204,18 @@ def _mark_lists(offsets: I64, items: InvalidRows, invalid: InvalidRows) -> None:
         invalid.mark_row(row, fault.reason, fault.hint, fault.kind)
 
 
-def _fill_nulls(values: Any, valid: Mask, field: EventField, invalid: InvalidRows, where: str) -> tuple[Any, Mask]:
+def fill_nulls(column: Column, field: EventField, invalid: InvalidRows, where: str) -> Column:
     """Replace nulls by the default of a field that is not nullable. Mark them if it has no default."""
-    if field.nullable or valid.all():
-        return values, valid
-    if not field.has_default:
-        invalid.mark(~valid, f"{where}: missing")
-        return values, valid
-    return np.where(valid, values, field.default), np.ones(len(valid), np.bool_)
-
-
-def _fill_null_texts(texts: Spans, field: EventField, invalid: InvalidRows, where: str) -> Spans:
-    null = texts.length < 0
-    if field.nullable or not null.any():
-        return texts
+    if field.nullable or not np.count_nonzero(null := is_null(column)):
+        return column
     if not field.has_default:
         invalid.mark(null, f"{where}: missing")
-        return texts
-    both = concat_spans([texts, spans_from_strings([str(field.default)])])
-    return both.take(np.where(null, len(texts), np.arange(len(texts))))
+        return column
+    if isinstance(column, Spans):
+        both = concat_spans([column, spans_from_strings([str(field.default)])])
+        return both.take(np.where(null, len(column), np.arange(len(column))))
+    assert isinstance(column, Doubles | Longs)  # lists are never null
+    return type(column)(np.where(null, field.default, column.values), np.ones(len(null), np.bool_))
 
 
 def _has_lists(array: pa.Array) -> bool:

@@ -50,8 +50,7 @@ class InvalidRows:
 
     def mark(self, bad: Mask, reason: str, hint: str = "", kind: str = "") -> None:
         """Mark rows as invalid. Rows that are already marked keep their reason. See `InvalidRow`."""
-        fresh = bad & (self._code < 0)
-        if fresh.any():
+        if np.count_nonzero(bad) and (fresh := bad & (self._code < 0)).any():
             self._code[fresh] = len(self._rows)
             self._rows.append(InvalidRow(reason, hint, kind))
 

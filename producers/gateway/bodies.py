@@ -8,6 +8,7 @@ import logging
 import zlib
 from collections.abc import Awaitable, Callable
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import cramjam
@@ -18,6 +19,7 @@ from starlette.responses import Response
 from fluvial.columns import spans_from_strings
 from fluvial.errors import FluvialError
 from fluvial.producers.gateway.ingest import (
+    MEDIUM_BATCH_BYTES,
     SMALL_BATCH_EVENTS,
     BatchCheck,
     BatchRejectedError,
@@ -35,7 +37,8 @@ ParsedBody = tuple[int, BatchCheck]
 SINGLE_OBJECT = b"\xc3\x01"
 INPUT_BYTES = 4096
 MAX_GZIP_MEMBERS = 10_000
-IN_THREAD_BYTES = 64 << 10
+# Smaller bodies need little memory, whatever they contain.
+SMALL_BODY_BYTES = 64 << 10
 # The approximate size of a small parsed object, and what a usual body needs for each of its bytes.
 OBJECT_BYTES, USUAL_EXPANSION = 160, 8
 JSON_OBJECTS, CBOR_OBJECTS, LINE_PROTOCOL_OBJECTS = b"[{", bytes(range(0x80, 0xC0)), b"="
@@ -69,8 +72,9 @@ async def reserve_parsed(body: bytes, objects: bytes, grow: ReserveMore) -> None
 
     ``objects`` are the bytes that an object of this format can begin with.
     """
-    if len(body) > IN_THREAD_BYTES:
-        rest = await asyncio.to_thread(body.translate, None, objects)
+    if len(body) > SMALL_BODY_BYTES:
+        remove_objects = partial(body.translate, None, objects)
+        rest = await asyncio.to_thread(remove_objects) if len(body) > MEDIUM_BATCH_BYTES else remove_objects()
         grow(max(0, OBJECT_BYTES * (len(body) - len(rest)) - USUAL_EXPANSION * len(body)))
 
 
@@ -172,7 +176,14 @@ def _parse_json(body: bytes) -> ParsedBody:
 
 def _parse_ndjson(body: bytes) -> ParsedBody:
     lines = body.count(b"\n") + (not body.endswith(b"\n"))
-    return _built_when_admitted(lines, lambda: _lines(body))
+    if lines < SMALL_BATCH_EVENTS:
+        lines = sum(1 for line in body.split(b"\n") if line.strip())
+
+    def check(validator: EventValidator, now_ms: int, prefix: str) -> ValidatedBatch:
+        batch = validator.from_json_lines(body, now_ms, prefix=prefix)
+        return validator.from_objects(_lines(body), now_ms, prefix=prefix) if batch is None else batch
+
+    return lines, check
 
 
 def _lines(body: bytes) -> list[Any]:

@@ -154,7 +154,9 @@ class IngestServicer(ingest_pb2_grpc.IngestServicer):
 
     async def _submit(self, request: Any, grant: Grant, within_seconds: float | None) -> Any:
         events, check = _batch_check(request)
-        answer = await self._ingest.submit(request.topic, grant, events, check, within_seconds=within_seconds)
+        answer = await self._ingest.submit(
+            request.topic, grant, events, check, size=request.ByteSize(), within_seconds=within_seconds
+        )
         rejected = [pb.Rejection(index=r.index, kind=r.kind, reason=r.reason) for r in answer.rejected]
         return pb.PublishResponse(batch_id=request.batch_id, accepted=answer.accepted, rejected=rejected)
 

@@ -27,7 +27,6 @@ from fluvial.metrics import READY, ServiceCollector, gauge, new_registry, render
 from fluvial.producers.convert.mapping import PayloadMapping
 from fluvial.producers.gateway.bodies import (
     CBOR_OBJECTS,
-    IN_THREAD_BYTES,
     JSON_OBJECTS,
     ParsedBody,
     parse_body,
@@ -39,6 +38,7 @@ from fluvial.producers.gateway.bodies import (
 )
 from fluvial.producers.gateway.influx import influx_routes
 from fluvial.producers.gateway.ingest import (
+    MEDIUM_BATCH_BYTES,
     BatchRejectedError,
     IngestResult,
     IngestService,
@@ -190,7 +190,7 @@ def http_app(
                 events, check = await _parse_body(body, request)
             else:
                 events, check = await asyncio.to_thread(mapped_body, name, request, body)
-            return await ingest.submit(topic, grant, events, check)
+            return await ingest.submit(topic, grant, events, check, size=len(body))
 
         key = request.headers.get("idempotency-key")
         if key is None:
@@ -267,7 +267,7 @@ async def _parse_body(body: bytes, request: Request) -> ParsedBody:
     content_type = request.headers.get("content-type", "")
     is_event_grid = EVENT_GRID in request.headers and content_type.startswith("application/json")
     parse = parse_event_grid if is_event_grid else partial(parse_body, content_type=content_type)
-    return await asyncio.to_thread(parse, body) if len(body) > IN_THREAD_BYTES else parse(body)
+    return await asyncio.to_thread(parse, body) if len(body) > MEDIUM_BATCH_BYTES else parse(body)
 
 
 def _result_response(answer: IngestResult, *, repeated: bool) -> Response:

@@ -26,6 +26,9 @@ RejectionKind = Literal["busy", "unavailable", "denied", "invalid", "too-large",
 BatchCheck = Callable[[EventValidator, int, str], ValidatedBatch]
 # Batches with fewer events are checked on the event loop: a thread would cost more than it saves.
 SMALL_BATCH_EVENTS = 50
+# So are those that are known to be within both of these limits. They take a few milliseconds, less than the event loop would
+# wait for the GIL among several threads.
+MEDIUM_BATCH_EVENTS, MEDIUM_BATCH_BYTES = 1_000, 256 << 10
 # While a batch waits for the rate limit of a key, it checks this often whether the gateway is closing.
 MAX_SLEEP_SECONDS = 1.0
 WARN_SECONDS = 3600.0
@@ -153,11 +156,19 @@ class IngestService:
                 return
 
     async def submit(
-        self, topic: str, grant: Grant, events: int, check: BatchCheck, *, within_seconds: float | None = None
+        self,
+        topic: str,
+        grant: Grant,
+        events: int,
+        check: BatchCheck,
+        *,
+        size: int | None = None,
+        within_seconds: float | None = None,
     ) -> IngestResult:
         """Check and publish a batch, and wait for Kafka's acknowledgement. ``check`` of a large batch runs in a thread.
 
-        ``within_seconds`` is how long the sender waits for the response. After that, the batch is not published.
+        ``size`` is the bytes of the batch, if they are known. ``within_seconds`` is how long the sender waits for the
+        response. After that, the batch is not published.
 
         Raises:
             BatchRejectedError: the batch was rejected, or its state is unknown (kind "unavailable"): it may be sent again.
@@ -168,7 +179,7 @@ class IngestService:
             validator = self._admit(topic, grant, events)
             self._waiting += events
             try:
-                checked = await self._run_check(check, validator, grant, events)
+                checked = await self._run_check(check, validator, grant, events, size)
                 if checked.accepted:
                     _check_deadline(deadline)
                     await self._publish(checked)
@@ -217,10 +228,11 @@ class IngestService:
         return validator
 
     async def _run_check(
-        self, check: BatchCheck, validator: EventValidator, grant: Grant, events: int
+        self, check: BatchCheck, validator: EventValidator, grant: Grant, events: int, size: int | None
     ) -> ValidatedBatch:
+        is_medium = size is not None and size <= MEDIUM_BATCH_BYTES and events <= MEDIUM_BATCH_EVENTS
         try:
-            if events < SMALL_BATCH_EVENTS:
+            if events < SMALL_BATCH_EVENTS or is_medium:
                 with contextlib.suppress(SchemaNotCachedError):
                     return check(validator, self.clock_ms(), grant.prefix)
             return await asyncio.to_thread(check, validator, self.clock_ms(), grant.prefix)

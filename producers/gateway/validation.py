@@ -5,6 +5,7 @@ those with an unknown writer schema wait for the registry.
 """
 
 import asyncio
+import json
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -21,7 +22,6 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
-from fluvial.columns import spans_from_strings
 from fluvial.declare.graph import Catalog
 from fluvial.engine.keys import as_key_text
 from fluvial.producers.convert.hashtags import with_normal_hashtags
@@ -36,6 +36,7 @@ from fluvial.producers.convert.times import NO_ZONE, TimeRules
 from fluvial.producers.convert.values import convert_column
 from fluvial.producers.event_topics import EventField, EventTopic, event_fields, event_topic
 from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.gateway.json_lines import JsonLinesReader
 from fluvial.records import EARLIEST_MS, I64, Column, Doubles, Longs, Mask, RecordColumns, Spans, take
 from fluvial.settings import Settings
 
@@ -173,6 +174,7 @@ class EventValidator:
         self._decoder = decoder
         self._max_ahead_ms = max_ahead_ms
         self._names = frozenset(f.name for f in self.fields)
+        self._json_lines = JsonLinesReader(self.fields)
         canonical = to_parsing_canonical_form(dict(schema))
         self.fingerprint = bytes.fromhex(fingerprint(canonical, "CRC-64-AVRO"))
 
@@ -187,9 +189,10 @@ class EventValidator:
 
     def warm_up(self) -> None:
         """Compile or load the kernels now, so that the first batch does not wait for it."""
-        sample = {f.name: SAMPLES.get(f.kind) for f in self.fields}
+        sample = {f.name: f.symbols[0] if f.symbols else SAMPLES.get(f.kind) for f in self.fields}
         values = self.from_objects([sample], SAMPLE_MS).values
         self.from_objects([{**sample, self.time_field: TIME_AS_TEXT}, None], SAMPLE_MS)
+        self.from_json_lines(json.dumps(sample).encode(), SAMPLE_MS)
         self.from_framed(values, SAMPLE_MS)
 
     def from_objects(self, objects: Sequence[Any], now_ms: int, *, prefix: str = "") -> ValidatedBatch:
@@ -210,6 +213,17 @@ class EventValidator:
                 invalid.mark_row(i, reason)
                 events.append({})
         columns = {f.name: column_from_json([e.get(f.name) for e in events], f, invalid) for f in self.fields}
+        return self.from_columns(columns, now_ms, invalid, prefix=prefix)
+
+    def from_json_lines(self, body: bytes, now_ms: int, *, prefix: str = "") -> ValidatedBatch | None:
+        """Validate an NDJSON body like `from_objects` validates its parsed lines, but faster.
+
+        None: a line is not JSON, or has an unknown field or a value of another type. `from_objects` has the reasons for these.
+        """
+        rows = self._json_lines.read(body)
+        if rows is None:
+            return None
+        columns, invalid = rows
         return self.from_columns(columns, now_ms, invalid, prefix=prefix)
 
     def from_columns(
@@ -295,7 +309,9 @@ class UnparsedEvent:
 def frame_events(schema_id: int, events: Sequence[bytes]) -> Spans:
     """Return Avro data in Confluent framing."""
     head = b"\0" + schema_id.to_bytes(4, "big")
-    return spans_from_strings([head + e for e in events])
+    data = list(events)
+    length = np.fromiter(map(len, data), np.int64, len(data)) + len(head)
+    return Spans(np.frombuffer(head.join([b"", *data]), np.uint8), np.cumsum(length) - length, length)
 
 
 def _printable_names(names: Collection[Any]) -> str:
@@ -308,9 +324,8 @@ def _printable_names(names: Collection[Any]) -> str:
 
 def _starts_with(keys: Spans, prefix: bytes) -> Mask:
     fits: Mask = keys.length >= len(prefix)
-    for i in np.flatnonzero(fits).tolist():
-        a = int(keys.start[i])
-        fits[i] = keys.buffer[a : a + len(prefix)].tobytes() == prefix
+    beginnings = keys.buffer[keys.start[fits, np.newaxis] + np.arange(len(prefix))]
+    fits[fits] = (beginnings == np.frombuffer(prefix, np.uint8)).all(axis=1)
     return fits
 
 
