@@ -97,6 +97,7 @@ class PartitionStage:
         self.skipped = 0
         # Whether the partition had further records when the last batch was fetched, and the timestamp of its last record.
         self.is_backlog = False
+        self.unread_offsets = 0
         self._newest_record_ms: int | None = None
         self._partitioning = partitioning
         self.placement = Placement()
@@ -121,7 +122,6 @@ class PartitionStage:
                 for rule in plan.alerts.get(pipeline.name, ())
             ]
             self.branches.append(self._new_branch(windows, followers))
-        self._latest = [a for a in self.aggregations.values() if not a.pipeline.window.has_history]
 
     @property
     def next_offset(self) -> int:
@@ -182,6 +182,7 @@ class PartitionStage:
         output.dead.sort(key=lambda letter: letter.fields["offset"])
         self.dead_lettered += len(output.dead)
         self.is_backlog = records.next_offset < log_end
+        self.unread_offsets = max(log_end - records.next_offset, 0)
         if len(records):
             self._newest_record_ms = int(records.timestamp[-1])
         return output
@@ -246,18 +247,11 @@ class PartitionStage:
                 aggregation.identified_from = offset
 
     def held_rows(self) -> StageOutput:
-        """Return the rows of `Latest` pipelines that were held back during a backlog. Publish them, then `mark_published`."""
-        return open_rows(self._latest)
-
-    @property
-    def has_held_rows(self) -> bool:
-        """Whether there are any `held_rows`."""
-        return any(aggregation.windows.open_windows for aggregation in self._latest)
-
-    def mark_published(self) -> None:
-        """Note that Kafka has acknowledged the `held_rows`."""
-        for aggregation in self._latest:
-            aggregation.windows.mark_published(aggregation.last_offset)
+        """Return the rows that the backlog has held back so far. They count as published from now on."""
+        output = StageOutput()
+        for _, windows in self._live_windows():
+            windows.release_rows(output)
+        return output
 
     def ledger(self) -> dict[str, dict[str, int]]:
         """Return the outcome of every record, per pipeline.
@@ -265,14 +259,14 @@ class PartitionStage:
         records = ticks + aggregated + duplicates + late + dead-lettered + filtered (which is left out while it is 0).
         It counts everything before ``covered``, which is smaller while a new pipeline catches up. ``skipped`` are
         offsets that were deleted from the log before they were read; they are not among the records. For the counts of
-        repairs, see `RepairState.counts`.
+        repairs, see `RepairState.counts`. ``holds_rows`` is 1 while a backlog holds early rows back.
         """
         return {
             branch.head.name: {
                 "covered": branch.next_offset,
                 "records": branch.records,
                 **self.aggregations[branch.head.name].windows.counts,
-                **_identity_start(self.aggregations[branch.head.name]),
+                **_conditions(self.aggregations[branch.head.name]),
                 "dead_lettered": branch.dead_lettered,
                 "skipped": self.skipped,
                 **(self.repairs[branch.head.name].counts if branch.head.name in self.repairs else {}),
@@ -449,8 +443,10 @@ class PartitionStage:
             )
 
 
-def _identity_start(aggregation: Aggregation) -> dict[str, int]:
-    return {"identified_from": aggregation.identified_from} if aggregation.identified_from else {}
+def _conditions(aggregation: Aggregation) -> dict[str, int]:
+    """Return what an audit must know in addition to the counts. Zeros are left out, because older programs reject the names."""
+    conditions = {"identified_from": aggregation.identified_from, "holds_rows": int(aggregation.windows.holds_rows)}
+    return {name: value for name, value in conditions.items() if value}
 
 
 def _from_offset(batch: StageBatch, offset: int) -> StageBatch:

@@ -244,7 +244,8 @@ class Worker:
         """Publish an early row of every open window, at the end of a bounded run."""
         for state in list(self._states.values()):
             async with state.lock:
-                await self._publish_rows(state.stage, state.stage.open_rows)
+                rows = await self._in_thread(state.stage.open_rows)
+                await self._publish_and_wait(await self._in_thread(self._encode, state.stage, rows))
 
     async def checkpoint(self) -> None:
         """Write a checkpoint of every partition that has advanced: one after the other, because each copies its state."""
@@ -335,17 +336,8 @@ class Worker:
             traceparents(records),
         )
 
-    async def _publish_rows(self, stage: PartitionStage, rows: Callable[[], StageOutput]) -> None:
-        """Publish rows that include the stage's held ones, and wait for Kafka. The caller has the partition's lock."""
-        output = await self._in_thread(lambda: self._encode(stage, rows()))
-        await _wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
-        stage.mark_published()
-        await self._publish_and_wait(output)
-        stage.mark_published()
-
     async def _publish_and_wait(self, output: list[EncodedColumns | EncodedRecords]) -> None:
-        for delivery in await publish_output(output, await self._ensure_publisher()):
-            await delivery
+        await _wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
 
     @property
     def _is_following(self) -> bool:
@@ -550,9 +542,6 @@ class Worker:
             async with state.lock:
                 if state.broken:
                     return
-                # Audits expect the rows of everything that a checkpoint covers.
-                if state.stage.has_held_rows:
-                    await self._publish_rows(state.stage, state.stage.held_rows)
                 state.has_new_repairs = False
                 covers, since = state.stage.next_offset, time.perf_counter()
                 snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)

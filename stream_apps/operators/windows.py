@@ -67,19 +67,23 @@ class WindowOperator:
         """
         batch, rejections = self._selection.apply(flow.records, flow.batch)
         partition_time = self.aggregation.windows.partition_time
-        flow.aggregated = aggregated = self.aggregation.process(batch)
+        aggregate = self.aggregation.process_backlog if flow.is_backlog else self.aggregation.process
+        flow.aggregated = aggregated = aggregate(batch)
         flow.rejections += rejections
         if self.repairs is not None:
             self.repairs.note_batch(flow.records, flow.batch)
             self.repairs.note_missed(aggregated, partition_time)
         if len(aggregated.keys):
             flow.output.rows.append((self.aggregation.pipeline, self.without_outdated(aggregated.columns)))
-        # In a backlog, the next batch would replace most of the latest rows.
-        if not self.aggregation.pipeline.window.has_history and not flow.is_backlog:
-            flow.output.rows.extend(open_rows([self.aggregation]).rows)
-            self.aggregation.windows.mark_published(self.aggregation.last_offset)
+        if not flow.is_backlog:
+            self.release_rows(flow.output)
         if len(aggregated.late.record):
             flow.output.late.append(self._late_events(flow.records, batch, aggregated))
+
+    def release_rows(self, output: StageOutput) -> None:
+        """Add the rows that a backlog has held back to an output."""
+        if (rows := self.aggregation.take_held_rows()) is not None:
+            output.rows.append((self.aggregation.pipeline, self.without_outdated(rows)))
 
     def without_outdated(self, rows: dict[str, Column]) -> dict[str, Column]:
         """Return live rows, except for the early ones of windows that a repair has corrected: it publishes them instead."""
@@ -137,6 +141,6 @@ class RepeatingWindowOperator(WindowOperator):
     def process(self, flow: Flow) -> None:
         """Process the next batch without publishing anything: the pipeline has already done that."""
         partition_time = self.aggregation.windows.partition_time
-        flow.aggregated = self.aggregation.process(self._selection.apply(flow.records, flow.batch)[0])
+        flow.aggregated = self.aggregation.process_backlog(self._selection.apply(flow.records, flow.batch)[0])
         if self._running_repairs is not None:
             self._running_repairs.repeat(flow.batch, flow.aggregated, partition_time)

@@ -579,6 +579,7 @@ class Auditor:
                     for r in replays[p.name]
                     if r.across_partitions and r.into_result_topic
                 },
+                {part for (_, part, name), line in ledger.items() if name == p.name and line.holds_rows},
             )
             for view in looked_at:
                 meter = ProgressMeter(self._report, p.name, f"rows read at {view.name}", 0)

@@ -43,6 +43,8 @@ class LedgerLine:
     unrepairable: int = 0
     # The keys and time ranges that have to be recomputed now.
     repair_due: int = 0
+    # 1 during a backlog: the early rows of the covered records may not be published yet.
+    holds_rows: int = 0
 
     @property
     def adds_up(self) -> bool:

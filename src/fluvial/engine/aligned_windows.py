@@ -14,6 +14,7 @@ from fluvial.engine.layout import (
     END,
     ENDS,
     ENTRY,
+    HELD,
     STATE,
     WINDOW,
     WINDOWS,
@@ -64,6 +65,17 @@ class AlignedWindows(ClosingWindows):
             ends=_new_ends(FEWEST_ENDS + self._cover),
         )
         self.arrays.state["free"] = n
+        self._holds_rows = False
+
+    @property
+    def holds_rows(self) -> bool:
+        return self._holds_rows
+
+    def take_held_rows(self, offset: int) -> Rows | None:
+        if not self._holds_rows:
+            return None
+        self._holds_rows, slots = False, open_slots(self.arrays.windows)
+        return self.early_rows(slots[self.arrays.windows["row"][slots] == HELD], offset)
 
     def open_rows(self, offset: int) -> Rows:
         return self.early_rows(open_slots(self.arrays.windows), offset)
@@ -77,6 +89,7 @@ class AlignedWindows(ClosingWindows):
 
     def _begin_batch(self, inputs: Sequence[Inputs], count: int) -> None:
         """Provide the output for this batch only: a worker has the windows of many pipelines and partitions."""
+        self._holds_rows |= self.config.holds_early_rows and self.config.early > 0
         steps = min(OUT_STEPS, count * self._cover + 2 * OUT_ROWS)
         self._out = new_output(OUT_ROWS + 2 * self._cover, steps + 4 * self._cover)
 
@@ -118,6 +131,7 @@ class AlignedWindows(ClosingWindows):
         n = len(state["free"]) + int((stored["key"] >= 0).sum())
         windows, table = enlarged(stored, n, _new_windows), _new_table(n)
         rebuild_table(windows, table)
+        self._holds_rows = bool((stored["row"] == HELD).any())
         places = self.arrays.state["arena_used"] = place_sets(windows)
         arena = new_arena(places)
         arena[:places] = as_records(state["identities"], ENTRY)

@@ -15,7 +15,20 @@ from fluvial.compiling import inlined, internal, kernel, non_negative, prefetch
 from fluvial.engine.clock import append
 from fluvial.engine.grid import end_of, last_start
 from fluvial.engine.hashing import mix
-from fluvial.engine.layout import ADD, ARENA, BY_KEY, CACHED_KEYS, ENDS, NO_TIME, NOTHING, ROWS, SKIP, WINDOWS, Table
+from fluvial.engine.layout import (
+    ADD,
+    ARENA,
+    BY_KEY,
+    CACHED_KEYS,
+    ENDS,
+    HELD,
+    NO_TIME,
+    NOTHING,
+    ROWS,
+    SKIP,
+    WINDOWS,
+    Table,
+)
 from fluvial.engine.loop import ADVANCE, count_late, main_loop
 from fluvial.engine.regions import free_region
 from fluvial.engine.sets import is_repeated, open_identities, places_needed, prefetch_identity
@@ -162,7 +175,10 @@ def _add(i, newest, closed_through, records, config, arrays, out):
             write_step(ADD, window, i, state, out)
             if config.early > 0 and time >= w.early_at:
                 w.early_at = time + config.early
-                _emit(window, np.int64(0), records.offset[i], config, arrays, out)
+                if config.holds_early_rows:
+                    w.row = HELD
+                else:
+                    _emit(window, np.int64(0), records.offset[i], config, arrays, out)
         start -= config.hop
     if is_aggregated:
         state.aggregated += 1

@@ -67,7 +67,7 @@ class LatestArrays(NamedTuple):
 
 
 class LatestEvents(OpenWindows):
-    """The newest event of each key. Its window counts as open until `mark_published`: only `open_rows` returns rows."""
+    """The newest event of each key. `process` returns no rows: a key's window counts as open until `take_held_rows`."""
 
     arrays: LatestArrays
 
@@ -113,10 +113,15 @@ class LatestEvents(OpenWindows):
         """Return the rows that are not published. Each has the offset of its event."""
         return self._rows(np.concatenate([no_places(0), *self._unpublished]))
 
-    def mark_published(self, offset: int) -> None:
-        """Note that the rows of `open_rows` are published. ``offset`` is the last one handled."""
+    @property
+    def holds_rows(self) -> bool:
+        return self.open_windows > 0
+
+    def take_held_rows(self, offset: int) -> Rows | None:
+        rows = self.open_rows(offset) if self.holds_rows else None
         self.arrays.state["published"] = offset + 1
         self._unpublished = []
+        return rows
 
     def _fold(self, records: Records) -> tuple[I64, I64]:
         """Return the keys that have another newest event after a batch, and the offsets of their previous ones (−1: none)."""

@@ -102,8 +102,14 @@ class OpenWindows(ABC):
         names = ("ticks", "aggregated", "duplicates", "late", *(["filtered"] if self._counter("filtered") else []))
         return {name: self._counter(name) for name in names}
 
-    def mark_published(self, offset: int) -> None:  # noqa: B027 — most windows stay open regardless
-        """Note that the rows of `open_rows` are published. ``offset`` is the last one handled."""
+    @property
+    def holds_rows(self) -> bool:
+        """Whether `take_held_rows` may return any."""
+        return False
+
+    def take_held_rows(self, offset: int) -> Rows | None:
+        """Return the early rows that `process` has left out, as of ``offset``, the last one handled. The caller writes them."""
+        return None
 
     def least_start(self, limit: int) -> int:
         """Return the least start of an open window, but at most ``limit``."""

@@ -255,7 +255,7 @@ def take_sets(windows, arena, every, sets, bounds):
         if w.key >= 0:
             n = copy_region(arena, w.identities, w.identities_class, sets, n)
         w.identities = 0
-        w.row = -1
+        w.row = min(w.row, -1)
     bounds[-1] = n
 
 

@@ -139,10 +139,30 @@ class Aggregation:
         inputs = self._inputs(batch)
         closed_before = self.closed_for(inputs.key) if self._can_be_partly_late else None
         rows, late = self._fold_inputs(inputs, batch)
-        if self._pending is not None:
-            self._pending.note_batch(rows.fields, len(self.windows.arrays.windows))
+        self._note_rows(rows)
         states = {name: rows.aggregates[name] for name in self._state_columns}
         return Aggregated(self.columns(rows), late, rows["key"], inputs, self, states, closed_before)
+
+    def process_backlog(self, batch: StageBatch) -> Aggregated:
+        """Like `process`, but without early rows, since the next batches replace most of them. See `take_held_rows`."""
+        config = self.windows.config
+        self.windows.config = config._replace(holds_early_rows=True)
+        try:
+            return self.process(batch)
+        finally:
+            self.windows.config = config
+
+    def take_held_rows(self) -> dict[str, Column] | None:
+        """Return the current row of each open window whose newest early row was left out (R33); None if there is none."""
+        rows = self.windows.take_held_rows(self.last_offset)
+        if not rows:
+            return None
+        self._note_rows(rows)
+        return self.columns(rows)
+
+    def _note_rows(self, rows: Rows) -> None:
+        if self._pending is not None:
+            self._pending.note_batch(rows.fields, len(self.windows.arrays.windows))
 
     def fold(self, batch: StageBatch) -> tuple[Rows, Late]:
         """Aggregate a batch like `process`, but return the rows in the engine's format (see `columns`)."""
@@ -168,7 +188,7 @@ class Aggregation:
         ``now`` is the time of a monotonic clock in seconds.
         """
         if self._pending is None:
-            return None
+            return self.take_held_rows()
         assert isinstance(self.windows, AlignedWindows)
         wait_seconds = self.pipeline.early_ms / 1000 + GRACE_SECONDS
         slots = self._pending.take_overdue(self.windows.arrays.windows, now, wait_seconds)

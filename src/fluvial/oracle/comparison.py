@@ -59,7 +59,8 @@ class AuditContext:
     start (epoch ms) whose events are all still in the log; ``unsettled`` are rows that were being written, ``rejected`` those
     that the sink dead-lettered; ``replays`` has by generation the late events that a replay included ("unlimited": all,
     "declared": only those within the declared lateness). ``erased`` are keys of which rows were deleted on request.
-    ``combining`` has the replays across partitions by generation.
+    ``combining`` has the replays across partitions by generation. In the partitions ``in_backlog``, early rows may be missing
+    or outdated.
     """
 
     generation: int
@@ -71,6 +72,7 @@ class AuditContext:
     replays: Mapping[int, str] = field(default_factory=dict)
     erased: Collection[Values] = frozenset()
     combining: Mapping[int, CombiningReplay] = field(default_factory=dict)
+    in_backlog: Collection[int] = frozenset()
 
 
 class TableComparison:
@@ -172,7 +174,8 @@ class TableComparison:
             if identity in self._seen or not owns(identity):
                 continue
             part = (self._finals.get(identity) or self._open[identity])[0]
-            if identity in self._now.unsettled:
+            is_held = identity not in self._finals and part.partition in self._now.in_backlog
+            if is_held or identity in self._now.unsettled:
                 self._count("not settled")
             elif identity in self._now.rejected:
                 self._count("dead-lettered by the sink")
@@ -210,7 +213,10 @@ class TableComparison:
     def _compare_open(self, identity: Identity, found: FoundRow, part: Recompute, window: OpenWindow) -> None:
         offset = found.columns["source_offset"]
         # At the end of a bounded run, an open window can have a newer row than its last early one (R31), never an older one.
-        if window.early_at is not None and (offset is None or offset < window.early_at):
+        is_stale = window.early_at is not None and (offset is None or offset < window.early_at)
+        if is_stale and part.partition in self._now.in_backlog:
+            self._count("not settled")
+        elif is_stale:
             self._count("different")
             self._differ(identity, "stale", "source_offset", offset, window.early_at)
         elif offset is None or not window.events or min(held[0] for held in window.events) > offset:

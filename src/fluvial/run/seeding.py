@@ -118,7 +118,6 @@ class Seeding:
     async def _checkpoint(self, publisher: Publisher, stages: Mapping[int, PartitionStage]) -> None:
         for partition, stage in stages.items():
             await self._publish(publisher, stage, stage.held_rows())
-            stage.mark_published()
             snapshot = await asyncio.to_thread(stage.state) | {NEWEST_MS: stage.newest_ms}
             await self._store.write(publisher, self._place(partition), stage.next_offset, snapshot)
         failpoints.hit("apply.after-seed")

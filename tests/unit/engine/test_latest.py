@@ -90,8 +90,7 @@ def test_engine_and_replay_write_the_rows_of_the_oracle(log: Any, data: st.DataO
         assert not len(aggregation.process(batch_of(batch, FIELDS, pipeline)).late.record)
         replay.process(batch_of(batch, FIELDS, pipeline))
         if data.draw(st.booleans(), "publish"):
-            rows += rows_of(aggregation.open_rows(aggregation.last_offset))
-            aggregation.windows.mark_published(aggregation.last_offset)
+            rows += rows_of(held) if (held := aggregation.take_held_rows()) else []
         if data.draw(st.booleans(), "restart"):
             state = arrays_of(aggregation.state())
             aggregation = Aggregation(pipeline, partition=0, upstream_partitions=upstream)
@@ -197,12 +196,21 @@ def test_backlog_writes_one_row_per_key_at_its_end() -> None:
         assert latest_rows(partition.process(end, len(events))) == []
         if end % 300 == 0:
             partition.restart()
-    held = latest_rows(partition.stage.held_rows())
+    held = latest_rows(partition.stage.open_rows())
     assert len(held) == 40
     assert (
         latest_rows(partition.process(len(events), len(events))) == held == latest_rows(alone.process(len(events), 0))
     )
-    assert not partition.stage.has_held_rows
+    assert partition.stage.held_rows().rows == []
+
+
+def test_long_backlog_writes_the_held_rows_when_they_are_overdue() -> None:
+    events = readings(1_000)
+    partition = Partition(events, LATEST)
+    partition.process(500, len(events))
+
+    assert len(latest_rows(partition.stage.overdue_rows(60))) == 40
+    assert latest_rows(partition.stage.overdue_rows(120)) == []
 
 
 def test_silence_rule_notices_a_key_without_events() -> None:

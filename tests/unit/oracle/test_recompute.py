@@ -63,6 +63,17 @@ def test_written_rows_are_equal_after_any_bounded_run(log: Log, n: int) -> None:
     assert set(comparison.outcomes) <= {"equal"} | apart
 
 
+@given(logs(), st.integers(0, 60))
+def test_only_early_rows_may_be_outdated_or_missing_during_a_backlog(log: Log, n: int) -> None:
+    final_rows = [row for row in written(log) if row["final"]]
+    old_rows = [row for row in written(replace(log, records=log.records[:n])) if not row["final"]]
+    closed = {(*(row[name] for name in log.pipeline.key), row["window_start"]) for row in final_rows}
+    old_rows = [row for row in old_rows if (*(row[n] for n in log.pipeline.key), row["window_start"]) not in closed]
+
+    assert compared(log, [found(row) for row in (*final_rows, *old_rows)], in_backlog={0}).differences == []
+    assert compared(log, [], in_backlog={0}).outcomes["missing"] == len(final_rows)
+
+
 @given(logs(), st.data())
 def test_every_single_difference_is_found(log: Log, data: st.DataObject) -> None:
     rows = [row for row in written(log) if row["final"] or not isinstance(log.pipeline.window, Session)]

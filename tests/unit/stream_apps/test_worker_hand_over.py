@@ -3,14 +3,14 @@
 import asyncio
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 from faust.types import TP
 
 from fluvial.errors import PublishError
 from fluvial.stream_apps.catch_up import CatchUpReader
-from fluvial.stream_apps.worker import LONG_PAUSE_SECONDS, Worker, _PartitionState
+from fluvial.stream_apps.worker import LONG_PAUSE_SECONDS, Worker
 
 
 def partition(megabytes: int, new_records: int) -> Any:
@@ -86,12 +86,3 @@ async def test_busy_partition_gets_a_checkpoint_during_a_long_pause() -> None:
     await Worker._checkpoint_all(worker)
     await Worker._checkpoint_all(worker)
     worker._checkpoint_each.assert_awaited_once_with([busy])
-
-
-async def test_no_checkpoint_is_made_before_held_rows_are_published() -> None:
-    stage = Mock(has_held_rows=True, next_offset=5)
-    worker = Mock(_timed=lambda function: (function(), 0.0), _publish_rows=AsyncMock(side_effect=PublishError("lost")))
-    with pytest.raises(PublishError):
-        await Worker._checkpoint(worker, _PartitionState(stage, "id"))
-    worker._publish_rows.assert_awaited_once_with(stage, stage.held_rows)
-    stage.state.assert_not_called()
