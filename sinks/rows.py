@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columns import read_only
-from fluvial.compiling import kernel
+from fluvial.compiling import kernel, load_word, non_negative, store_word
 from fluvial.errors import SinkError
 from fluvial.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 
@@ -28,12 +28,20 @@ CACHED_ROWS = 1024
 def _put(out, at, buffer, start, length, rows, length_bytes, tail):
     """Write one cell per row at ``at`` (length, bytes, ``tail`` zero bytes) and advance ``at``."""
     for i in range(len(rows)):
-        a, n, p = start[rows[i]], length[rows[i]], at[i]
-        for b in range(length_bytes):
-            out[p + b] = (n >> (8 * (length_bytes - 1 - b))) & 0xFF
-        p += length_bytes
-        for j in range(n):
-            out[p + j] = buffer[a + j]
+        row = non_negative(rows[i])
+        a, n, p = non_negative(start[row]), length[row], non_negative(at[i])
+        if length_bytes == 4:
+            out[p], out[p + 1], out[p + 2], out[p + 3] = n >> 24, n >> 16, n >> 8, n
+        elif length_bytes == 2:
+            out[p], out[p + 1] = n >> 8, n
+        p = non_negative(p + length_bytes)
+        if n >= 8:  # the last word may overlap the one before it
+            for j in range(0, n - 8, 8):
+                store_word(out, p, j, load_word(buffer, a, j))
+            store_word(out, p, n - 8, load_word(buffer, a, n - 8))
+        else:
+            for j in range(n):
+                out[p + j] = buffer[a + j]
         p += max(n, 0)
         for b in range(tail):
             out[p + b] = 0

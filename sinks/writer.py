@@ -1,28 +1,24 @@
-"""Writes batches of rows to Cassandra: asyncio outside, driver callbacks inside.
-
-The rows of a batch are encoded already. `PackedBatch` is a ``BatchStatement``, so routing, timeouts and callbacks are
-the driver's own; `PackedProtocol` writes its rows into the message unchanged, where the driver would encode every cell.
-tests/contract/test_driver_internals.py verifies what this relies on.
-"""
+"""Writes batches of rows to Cassandra: asyncio outside, driver callbacks inside."""
 
 import asyncio
 import contextlib
-import io
 import logging
 import random
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterator
 from dataclasses import dataclass
+from enum import IntEnum
+from itertools import islice, pairwise
 from typing import Any
 
-from cassandra.protocol import BatchMessage, ProtocolHandler
-from cassandra.query import BatchStatement, BatchType
+from cassandra.cluster import Session
 
 from fluvial import metrics
 from fluvial.errors import SinkError
 from fluvial.metrics import ArrayHistogram
 from fluvial.records import RowError
+from fluvial.sinks.bursts import BatchRequest, BurstSender
 from fluvial.sinks.flow_control import (
     AdaptiveLimit,
     Backoff,
@@ -32,13 +28,24 @@ from fluvial.sinks.flow_control import (
     correction_for,
     describe_failure,
 )
+from fluvial.sinks.packed_batches import PackedBatch, PackedProtocol, PackedRows
 from fluvial.sinks.rows import InsertPlan, RowBatches
 
 log = logging.getLogger(__name__)
 
 REMINDER_SECONDS = 30.0
+# Responses are collected for this long per request in flight, so that the requests that follow them are sent in bursts.
+COLLECT_SECONDS = 0.0001
+# While more urgent rows wait, a write gets one in so many of the requests in flight. So it is slow, but never stands still.
+YIELDING_SHARE = 16
 
-_KIND_AND_COUNT = 3
+
+class Urgency(IntEnum):
+    """Which rows are written first if Cassandra cannot keep up. The longer the others wait, the more of them are replaced."""
+
+    LATEST = 0
+    EARLY = 1
+    FINAL = 2
 
 
 @dataclass(slots=True)
@@ -63,16 +70,24 @@ class WriterCounts:
 class _Write:
     """One write: the number of parts that are not acknowledged yet, and the rows that Cassandra rejects."""
 
-    __slots__ = ("batches", "begun", "checked", "done", "open", "refused", "tasks")
+    __slots__ = ("batches", "begun", "checked", "done", "in_flight", "open", "refused", "tasks", "urgency")
 
-    def __init__(self, batches: RowBatches, done: "asyncio.Future[None]", started: float) -> None:
+    def __init__(self, batches: RowBatches, done: "asyncio.Future[None]", started: float, urgency: Urgency) -> None:
         self.batches = batches
+        self.urgency = urgency
+        self.in_flight = 0
         self.begun = started
         self.done = done
         self.open = len(batches)
         self.refused: list[RowError] = []
         self.checked: asyncio.Task[None] | None = None
         self.tasks: set[asyncio.Task[None]] = set()
+
+    def parts(self) -> Iterator["_RowRange"]:
+        batches, first = self.batches, 0
+        for routing, rows, (start, end) in zip(batches.routing, batches.counts, pairwise(batches.bounds), strict=True):
+            yield _RowRange(self, routing, first, rows, batches.body[start:end])
+            first += rows
 
     def settle(self) -> None:
         self.open -= 1
@@ -110,11 +125,9 @@ class CassandraWriter:
     """Writes row batches through one session, with as many in flight as Cassandra can handle.
 
     A batch that fails temporarily is retried indefinitely, with the same write timestamps. After
-    `CircuitBreaker.failures_to_open`
-    consecutive failures, only one probe at a time is sent, which the log and `counts` report. A batch that Cassandra
-    calls
-    invalid is halved until its invalid rows are isolated. Everything runs in the event loop, except for the driver's
-    I/O.
+    `CircuitBreaker.failures_to_open` consecutive failures, only one probe at a time is sent, which the log and `counts`
+    report. A batch that Cassandra calls invalid is halved until its invalid rows are isolated. Everything runs in the event
+    loop, except for the driver's I/O.
     """
 
     def __init__(
@@ -132,6 +145,8 @@ class CassandraWriter:
         session.client_protocol_handler = PackedProtocol
         self._session = session
         self._timeout = timeout_seconds
+        # Simulated sessions have no connections.
+        self._bursts = BurstSender(session, timeout_seconds, self._execute) if isinstance(session, Session) else None
         self._limit = AdaptiveLimit(max_in_flight)
         self._backoff = backoff
         self._clock = clock
@@ -139,6 +154,8 @@ class CassandraWriter:
         self._breaker = breaker or CircuitBreaker(rng=self._rng)
         self._in_flight = 0
         self._writing = 0
+        # The writes that have batches left to send.
+        self._sending = Counter[Urgency]()
         self._moved = asyncio.Event()
         self._answers: deque[_Response] = deque()
         self._woken = False
@@ -181,7 +198,7 @@ class CassandraWriter:
             message = f"Cassandra rejects {len(refused)} rows of {batches.plan.keyspace}.{batches.plan.name}"
             raise SinkError(f"{message}: {refused[0].message}", hint="the other rows were written")
 
-    async def try_write(self, batches: RowBatches) -> list[RowError]:
+    async def try_write(self, batches: RowBatches, urgency: Urgency = Urgency.FINAL) -> list[RowError]:
         """Like `write`, but return the rows that Cassandra rejects, in order, with its reasons.
 
         Raises:
@@ -191,16 +208,10 @@ class CassandraWriter:
         self._counts.superseded += batches.superseded
         if not len(batches):
             return []
-        job = _Write(batches, asyncio.get_running_loop().create_future(), self._clock())
-        first, b = 0, batches
+        job = _Write(batches, asyncio.get_running_loop().create_future(), self._clock(), urgency)
         self._writing += 1
         try:
-            for i in range(len(b)):
-                await self._admit(job)
-                if job.done.done():
-                    break
-                self._send(_RowRange(job, b.routing[i], first, b.counts[i], b.body[b.bounds[i] : b.bounds[i + 1]]), 1)
-                first += b.counts[i]
+            await self._send_all(job)
             await job.done
             return sorted(job.refused, key=lambda e: e.row)
         finally:
@@ -209,11 +220,38 @@ class CassandraWriter:
             for task in (*job.tasks, *([job.checked] if job.checked else [])):
                 task.cancel()
 
+    async def _send_all(self, job: _Write) -> None:
+        parts = job.parts()
+        self._sending[job.urgency] += 1
+        try:
+            for part in parts:
+                await self._admit(job)
+                if job.done.done():
+                    return
+                requests = [self._start_request(part, 1)]
+                requests += [self._start_request(other, 1) for other in islice(parts, self._room(job))]
+                if self._bursts is not None:
+                    self._bursts.send(requests)
+                    continue
+                for request in requests:
+                    self._execute(request)
+        finally:
+            self._sending[job.urgency] -= 1
+            self._moved.set()
+
+    def _room(self, job: _Write) -> int:
+        """Return how many more batches of a write may be sent now."""
+        allowed = 1 if self._probing else self._limit.allowed
+        room = allowed - self._in_flight
+        if any(writes and urgency > job.urgency for urgency, writes in self._sending.items()):
+            room = min(room, max(allowed // YIELDING_SHARE, 1) - job.in_flight)
+        return max(room, 0)
+
     async def _admit(self, job: _Write) -> None:
         """Wait until another batch may be sent."""
         while not job.done.done():
             wait = self._breaker.wait_seconds(self._clock())
-            if wait == 0 and self._in_flight < (1 if self._probing else self._limit.allowed):
+            if wait == 0 and self._room(job):
                 if self._probing:
                     self._breaker.take_probe(self._clock())
                 return
@@ -222,8 +260,8 @@ class CassandraWriter:
                 async with asyncio.timeout(wait or None):
                     await self._moved.wait()
 
-    def _send(self, part: _RowRange, attempt: int) -> None:
-        statement = PackedBatch(part.job.batches.plan.keyspace, part.routing, PackedRows(part.rows, part.body))
+    def _start_request(self, part: _RowRange, attempt: int) -> BatchRequest:
+        """Count a batch as in flight, and return the request that the caller must send."""
         loop = asyncio.get_running_loop()
         sent_at = self._clock()
         # An early row that arrives late must not outlive the final row, which may have expired meanwhile.
@@ -231,32 +269,40 @@ class CassandraWriter:
             part.job.batches.shorten(part.first, part.rows, waited)
 
         def answered(error: BaseException | None) -> None:
-            # Runs in the driver's thread. One wake-up of the event loop handles all responses that have arrived until then.
+            # Runs in the driver's thread. One wake-up of the event loop handles many responses.
             self._answers.append((part, attempt, sent_at, error))
             if not self._woken:
                 self._woken = True
                 with contextlib.suppress(RuntimeError):  # the event loop is closed: the response is not needed
-                    loop.call_soon_threadsafe(self._handle_answers)
+                    loop.call_soon_threadsafe(loop.call_later, COLLECT_SECONDS * self._in_flight, self._handle_answers)
 
         self._in_flight += 1
+        part.job.in_flight += 1
+        return BatchRequest(part.job.batches.plan.keyspace, part.routing, part.rows, part.body, answered)
+
+    def _execute(self, request: BatchRequest) -> None:
+        statement = PackedBatch(request.keyspace, request.routing_key, PackedRows(request.rows, request.body))
         try:
             future = self._session.execute_async(statement, timeout=self._timeout)
         except Exception as e:  # noqa: BLE001 — classified like every other failure
-            answered(e)
+            request.answered(e)
             return
-        future.add_callbacks(lambda _: answered(None), answered)
+        future.add_callbacks(lambda _: request.answered(None), request.answered)
 
     def _handle_answers(self) -> None:
         self._woken = False
-        while self._answers:
-            self._answered(*self._answers.popleft())
-
-    def _answered(self, part: _RowRange, attempt: int, sent_at: float, error: BaseException | None) -> None:
-        now = self._clock()
         in_flight = self._in_flight
+        while self._answers:
+            self._answered(*self._answers.popleft(), in_flight)
+
+    def _answered(
+        self, part: _RowRange, attempt: int, sent_at: float, error: BaseException | None, in_flight: int
+    ) -> None:
+        now = self._clock()
         self._in_flight -= 1
         self._moved.set()
         job = part.job
+        job.in_flight -= 1
         if error is None:
             self._limit.answered(sent_at, now, in_flight)
             self._resumed(self._breaker.succeeded(now))
@@ -266,16 +312,16 @@ class CassandraWriter:
             self.batch_rows.observe(part.rows)
             job.settle()
             return
-        found = action_for(error)
-        if found is FailureAction.REFUSED:
+        action = action_for(error)
+        if action is FailureAction.REFUSED:
             job.fail(_refused(job, error))
             return
-        if found is FailureAction.INVALID:
+        if action is FailureAction.INVALID:
             self._resumed(self._breaker.succeeded(now))
             if not job.done.done():
                 self._begin(job, self._isolate(part, error))
             return
-        if found is FailureAction.OVERLOADED:
+        if action is FailureAction.OVERLOADED:
             self._limit.overloaded(sent_at, now)
         if self._breaker.failed(now):
             self._counts.pauses += 1
@@ -299,7 +345,7 @@ class CassandraWriter:
             await asyncio.sleep(self._backoff.seconds(attempt, self._rng))
         await self._admit(part.job)
         if not part.job.done.done():
-            self._send(part, attempt + 1)
+            self._execute(self._start_request(part, attempt + 1))
 
     async def _isolate(self, part: _RowRange, error: BaseException) -> None:
         """Send the halves of an invalid part. A single row is rejected, unless the table has changed."""
@@ -319,7 +365,7 @@ class CassandraWriter:
         for half in part.halves():
             await self._admit(job)
             if not job.done.done():
-                self._send(half, 1)
+                self._execute(self._start_request(half, 1))
 
     async def _check_table(self, job: _Write) -> None:
         """Fail the job if its statement can no longer be prepared: then the table has changed, and the rows are valid."""
@@ -352,77 +398,3 @@ def _refused(job: _Write, error: BaseException) -> SinkError:
         f"Cassandra rejects rows of {plan.keyspace}.{plan.name}: {describe_failure(error)}",
         hint=f"{correction_for(error)}; no row was skipped, the sink continues with the same ones",
     )
-
-
-class PackedRows:
-    """Encoded rows of a BATCH message, in place of the driver's list of tuples."""
-
-    __slots__ = ("body", "count")
-
-    def __init__(self, count: int, body: memoryview) -> None:
-        self.count = count
-        self.body = body
-
-    def __len__(self) -> int:
-        return self.count
-
-    def __iter__(self) -> Iterator[Any]:
-        raise TypeError("packed rows are already encoded: the session needs PackedProtocol as client_protocol_handler")
-
-
-class PackedBatch(BatchStatement):  # type: ignore[misc]
-    """An unlogged, idempotent batch of packed rows of one partition."""
-
-    def __init__(self, keyspace: str, routing_key: bytes, rows: PackedRows) -> None:
-        super().__init__(BatchType.UNLOGGED)
-        self.keyspace = keyspace
-        self.is_idempotent = True
-        self._routing_key = routing_key
-        self._statements_and_parameters = rows
-
-
-class PackedBatchMessage(BatchMessage):  # type: ignore[misc]
-    """A BATCH message of packed rows."""
-
-    queries: Any
-
-    @classmethod
-    def of(cls, message: BatchMessage) -> "PackedBatchMessage":
-        """Convert the message that the driver created for a `PackedBatch`."""
-        packed = cls(
-            message.batch_type,
-            message.queries,
-            message.consistency_level,
-            message.serial_consistency_level,
-            message.timestamp,
-            message.keyspace,
-        )
-        packed.tracing = message.tracing
-        packed.custom_payload = message.custom_payload
-        return packed
-
-    def send_body(self, f: Any, protocol_version: int) -> None:
-        """Write type and count, the encoded rows, and the fields that the driver writes after the rows."""
-        rows = self.queries
-        frame = io.BytesIO()
-        self.queries = ()
-        try:
-            super().send_body(frame, protocol_version)
-        finally:
-            self.queries = rows
-        f.write(frame.getvalue()[:1] + rows.count.to_bytes(_KIND_AND_COUNT - 1, "big"))
-        f.write(rows.body)
-        f.write(frame.getvalue()[_KIND_AND_COUNT:])
-
-
-class PackedProtocol(ProtocolHandler):  # type: ignore[misc]
-    """The driver's protocol handler, extended by packed batches; use it as a session's ``client_protocol_handler``."""
-
-    @classmethod
-    def encode_message(
-        cls, msg: Any, stream_id: int, protocol_version: int, compressor: Any, allow_beta_protocol_version: bool
-    ) -> Any:
-        """Encode a message; see the driver's ``ProtocolHandler``."""
-        if isinstance(msg, BatchMessage) and isinstance(msg.queries, PackedRows):
-            msg = PackedBatchMessage.of(msg)
-        return super().encode_message(msg, stream_id, protocol_version, compressor, allow_beta_protocol_version)

@@ -1,6 +1,8 @@
 """Internals of cassandra-driver that the sink relies on: an upgrade that changes one fails here."""
 
+import asyncio
 import io
+import struct
 from collections import deque
 from threading import Lock
 from unittest.mock import Mock
@@ -9,16 +11,22 @@ import cassandra
 import numpy as np
 import pytest
 from cassandra.cluster import Cluster, ResponseFuture, Session
+from cassandra.connection import Connection, _Frame
 from cassandra.io import libevreactor
 from cassandra.io.libevreactor import LibevConnection
-from cassandra.protocol import BatchMessage, ProtocolHandler
+from cassandra.policies import HostDistance, TokenAwarePolicy
+from cassandra.pool import HostConnection
+from cassandra.protocol import BatchMessage, ErrorMessage, ProtocolHandler, ResultMessage
 from cassandra.query import BatchStatement, BatchType
+from cassandra.segment import Segment, SegmentCodec
 
 from fluvial.cassandra import _Connection
 from fluvial.declare.tables import Table
+from fluvial.sinks.bursts import BatchRequest, BurstSender
+from fluvial.sinks.flow_control import FailureAction, action_for
+from fluvial.sinks.packed_batches import PackedBatch, PackedBatchMessage, PackedProtocol, PackedRows
 from fluvial.sinks.rows import RowBatches, row_batches
 from fluvial.sinks.tables import result_target
-from fluvial.sinks.writer import PackedBatch, PackedBatchMessage, PackedProtocol, PackedRows
 from support.sink_rows import SMALL, columns_of, read_batches
 
 QUORUM = cassandra.ConsistencyLevel.LOCAL_QUORUM
@@ -118,6 +126,87 @@ def test_request_is_passed_to_the_socket_in_one_piece(monkeypatch: pytest.Monkey
     connection.deque, connection._deque_lock = deque(), Lock()
     connection.push(bytes(200_000))
     assert [len(piece) for piece in connection.deque] == [200_000]
+
+
+class Node:
+    """A real pool and connection of the driver, without a socket."""
+
+    def __init__(self, version: int, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(libevreactor, "_global_loop", Mock())
+        self.connection = connection = _Connection.__new__(_Connection)
+        Connection.__init__(connection, protocol_version=version)
+        connection.deque, connection._deque_lock, connection._socket = deque(), Lock(), Mock()
+        if version >= 5:
+            connection._enable_checksumming()
+        self.session = session = Mock(keyspace=None)
+        session.cluster.protocol_version = version
+        session.cluster.connection_factory.return_value = connection
+        session.get_execution_profile.return_value.consistency_level = QUORUM
+        session._pools = {"host": HostConnection(Mock(), HostDistance.LOCAL, session)}
+        self.outcomes: list[BaseException | None] = []
+        self.executed: list[BatchRequest] = []
+
+    def send(self, *bodies: bytes, timeout_seconds: float = 60) -> None:
+        requests = [BatchRequest("tests", b"", 50, memoryview(body), self.outcomes.append) for body in bodies]
+        BurstSender(self.session, timeout_seconds, self.executed.append).send(requests)
+
+    def respond(self, stream: int, opcode: int, body: bytes) -> None:
+        self.connection.process_msg(_Frame(self.connection.protocol_version, 0, stream, opcode, 9, 9 + len(body)), body)
+
+
+async def test_burst_has_the_frames_of_the_driver(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, batches = Node(4, monkeypatch), made()
+    theirs = driver_batch(batches)
+    theirs.keyspace = None
+    node.send(bytes(batches.body), bytes(batches.body))
+    expected = [ProtocolHandler.encode_message(message(theirs), stream, 4, None, False) for stream in (0, 1)]
+    assert list(node.connection.deque) == [b"".join(expected)]
+
+
+async def test_frames_of_a_burst_share_segments_unless_they_are_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, limit, framing = Node(5, monkeypatch), Segment.MAX_PAYLOAD_LENGTH, 18
+    node.send(*(bytes(size - framing) for size in (100, limit - 100, 20, limit + 1, 50, 50)))
+    sent, codec, segments = io.BytesIO(b"".join(node.connection.deque)), SegmentCodec(), []
+    while sent.tell() < len(sent.getvalue()):
+        segments.append(codec.decode(sent, codec.decode_header(sent)))
+    sizes = [(len(segment.payload), segment.is_self_contained) for segment in segments]
+    assert sizes == [(limit, True), (20, True), (limit, False), (1, False), (100, True)]
+
+
+async def test_each_request_of_a_burst_has_one_outcome_and_frees_its_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(5, monkeypatch)
+    node.send(b"written", b"invalid", b"forgotten", b"slow", timeout_seconds=0.01)
+    node.respond(0, ResultMessage.opcode, struct.pack(">i", 1))
+    node.respond(1, ErrorMessage.opcode, struct.pack(">iH2s", 0x2200, 2, b"no"))
+    node.respond(2, ErrorMessage.opcode, struct.pack(">iHH2s", 0x2500, 0, 2, b"id"))
+    await asyncio.sleep(0.02)
+    node.respond(3, ResultMessage.opcode, struct.pack(">i", 1))
+
+    assert list(map(type, node.outcomes)) == [type(None), cassandra.InvalidRequest, cassandra.OperationTimedOut]
+    assert [bytes(request.body) for request in node.executed] == [b"forgotten"]
+    assert node.connection.in_flight == 0
+
+
+async def test_lost_connection_fails_its_requests_and_leaves_later_ones_to_the_driver(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = Node(5, monkeypatch)
+    node.send(b"sent")
+    node.connection.defunct(OSError("reset"))
+    node.send(b"later")
+    assert [action_for(error) for error in node.outcomes] == [FailureAction.RETRY]
+    assert [bytes(request.body) for request in node.executed] == [b"later"]
+
+
+async def test_batch_goes_to_the_first_node_of_the_drivers_plan(monkeypatch: pytest.MonkeyPatch) -> None:
+    node, replica = Node(5, monkeypatch), Mock(is_up=True)
+    node.session._pools = {"other": None, replica: node.session._pools["host"]}
+    policy = TokenAwarePolicy(Mock(distance=lambda host: HostDistance.LOCAL))
+    policy._cluster_metadata = Mock(get_replicas=Mock(return_value=[replica]))
+    node.session.get_execution_profile.return_value.load_balancing_policy = policy
+    node.send(b"rows")
+    policy._cluster_metadata.get_replicas.assert_called_once_with("tests", b"")
+    assert (node.connection.in_flight, node.executed) == (1, [])
 
 
 def test_driver_has_the_checked_version() -> None:

@@ -15,9 +15,10 @@ from cassandra import InvalidRequest, OperationTimedOut, Unavailable
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.sinks.flow_control import Backoff, CircuitBreaker
+from fluvial.sinks.packed_batches import PackedBatch, PackedProtocol
 from fluvial.sinks.rows import RowBatches, row_batches
 from fluvial.sinks.tables import result_target
-from fluvial.sinks.writer import CassandraWriter, PackedBatch, PackedProtocol
+from fluvial.sinks.writer import CassandraWriter, Urgency
 from support.sink_rows import SMALL, columns_of
 
 AT_ONCE = Backoff(0.001, 0.002)
@@ -115,6 +116,19 @@ async def test_batch_is_sent_with_its_routing_key_and_a_timeout() -> None:
     assert b"".join(body for _, body, _ in session.sent) == bytes(made.body)
     assert (writer.counts.rows, writer.counts.batches, writer.counts.in_flight) == (180, 3, 0)
     assert session.client_protocol_handler is PackedProtocol
+
+
+async def test_final_rows_overtake_early_ones_which_still_advance() -> None:
+    session = ScriptedSession()
+    writer, early, final = writer_on(session, max_in_flight=16), batches(200), batches(200)
+    final = replace(final, routing=[b"final"] * len(final))
+
+    await asyncio.gather(writer.try_write(early, Urgency.EARLY), writer.try_write(final))
+
+    is_final = [key == b"final" for key, _, _ in session.sent]
+    last_final = max(number for number, final in enumerate(is_final) if final)
+    assert 16 < is_final[:last_final].count(False) < 50
+    assert writer.counts.rows == 2 * early.rows
 
 
 async def test_temporary_failure_is_retried_with_the_same_bytes() -> None:
