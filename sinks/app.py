@@ -1,33 +1,32 @@
-"""The sink: a Faust app that writes every row of its topics to Cassandra and then acknowledges it.
-
-Its metrics are updated per batch, never per row.
-"""
+"""The sink: a Faust app that writes every row of its topics to Cassandra and then acknowledges it."""
 
 import asyncio
+import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
-from typing import Any
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, TypeVar
 
 import numpy as np
 from faust.types import TP
-from numpy.typing import NDArray
 
-from fluvial import failpoints, metrics
+from fluvial import failpoints
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import RegistryUnavailableError
 from fluvial.cassandra import CassandraError, close, require_answer
 from fluvial.errors import FluvialError, SinkError
-from fluvial.metrics import ArrayHistogram, LabelledCounter, MetricFamily
-from fluvial.records import EventColumns, Longs, RecordColumns, RowError, Spans
+from fluvial.records import I64, RecordColumns, RowError, Spans
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.deletions import deletion_batches, prepare_delete
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches, writable_rows
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
+from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import TableTarget, prepare_insert, replica_owner, require_expiry
-from fluvial.sinks.writer import CassandraWriter
+from fluvial.sinks.waiting_batches import WaitingBatches, read_records, slices_by_key
+from fluvial.sinks.writer import CassandraWriter, Urgency
 from fluvial.timestamps import readable_utc
 from fluvial.traces import NO_TRACING, Tracer
 from fluvial.transport.app import BatchApp, BatchTopic
@@ -39,96 +38,10 @@ from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
 
-NO_TIME = np.iinfo(np.int64).min
-
-
-@dataclass(frozen=True, slots=True)
-class RowAges:
-    """The event times of rows, and the Kafka timestamps of their records; epoch ms, int64.
-
-    ``rows`` are the row numbers of the records; early rows have the event time `NO_TIME`.
-    """
-
-    rows: NDArray[np.int64]
-    events: NDArray[np.int64]
-    records: NDArray[np.int64]
-
-    def without(self, rows: Sequence[int]) -> "RowAges":
-        """Return the ages without some rows, which were not written after all."""
-        if not rows:
-            return self
-        kept = ~np.isin(self.rows, rows)
-        return RowAges(self.rows[kept], self.events[kept], self.records[kept])
-
-
-def row_ages(records: RecordColumns, events: EventColumns, rows: NDArray[np.int64]) -> RowAges:
-    """Return the ages of the given rows: window_end of final rows, or event_time where there are no windows."""
-    columns = events.columns
-    end, final = columns.get("window_end"), columns.get("final")
-    times = np.full(len(rows), NO_TIME, np.int64)
-    if isinstance(end, Longs) and isinstance(final, Longs):
-        times = np.where(final.values[rows] != 0, end.values[rows], NO_TIME)
-    elif isinstance(plain := columns.get("event_time"), Longs):
-        times = plain.values[rows]
-    return RowAges(rows, times, records.timestamp[rows])
-
-
-@dataclass(slots=True)
-class SinkMetrics:
-    """The metrics of one sink process. Updated in its event loop, read in other threads."""
-
-    writer: CassandraWriter
-    topics: tuple[str, ...] = ()
-    catalogue: CassandraWriter | None = None
-    wall: Callable[[], float] = time.time
-    _records: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.SINK_RECORDS))
-    _dead: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.SINK_DEAD))
-    _end_to_end: dict[tuple[str, ...], ArrayHistogram] = field(default_factory=dict)
-    _delay: dict[tuple[str, ...], ArrayHistogram] = field(default_factory=dict)
-
-    def __post_init__(self) -> None:
-        """Start counters at 0: Prometheus sees no increase in one that first appears with 3."""
-        for topic in self.topics:
-            self._records.add(0, topic)
-            self._dead.add(0, topic)
-
-    def written(self, topic: str, table: str, records: int, dead: int, found: RowAges) -> None:
-        """Count a batch whose rows Cassandra has just acknowledged."""
-        self._records.add(records, topic)
-        self._dead.add(dead, topic)
-        now_ms = self.wall() * 1000
-        for name, by_table, times in (
-            (metrics.END_TO_END, self._end_to_end, found.events[found.events != NO_TIME]),
-            (metrics.SINK_DELAY, self._delay, found.records),
-        ):
-            if (table,) not in by_table:
-                by_table[(table,)] = ArrayHistogram(name)
-            by_table[(table,)].observe_all(np.maximum(0.0, (now_ms - times) / 1000))
-
-    def collect(self) -> Iterator[MetricFamily]:
-        """Return the current metrics."""
-        counts, paused = self.writer.counts, self.writer.paused_seconds
-        yield self._records.family()
-        yield self._dead.family()
-        yield MetricFamily(metrics.SINK_ROWS, {(): counts.rows})
-        not_written = {"expired": counts.expired, "superseded": counts.superseded, "rejected": counts.rejected}
-        yield MetricFamily(metrics.SINK_NOT_WRITTEN, {(reason,): rows for reason, rows in not_written.items()})
-        series = self.catalogue.counts.rejected if self.catalogue is not None else 0
-        yield MetricFamily(metrics.SINK_SERIES_REJECTED, {(): series})
-        yield MetricFamily(metrics.SINK_BATCHES, {(): counts.batches})
-        yield MetricFamily(metrics.SINK_RETRIES, {(): counts.retries})
-        yield MetricFamily(metrics.SINK_IN_FLIGHT, {(): counts.in_flight})
-        yield MetricFamily(metrics.SINK_LIMIT, {(): counts.limit})
-        yield MetricFamily(metrics.SINK_PAUSED, {(): paused})
-        yield MetricFamily(metrics.SINK_PAUSES, {(): counts.pauses})
-        yield MetricFamily(metrics.SINK_WRITE_SECONDS, {(): self.writer.write_seconds})
-        yield MetricFamily(metrics.SINK_BATCH_ROWS, {(): self.writer.batch_rows})
-        yield MetricFamily(metrics.END_TO_END, dict(self._end_to_end))
-        yield MetricFamily(metrics.SINK_DELAY, dict(self._delay))
-
-
 log = logging.getLogger(__name__)
+_T = TypeVar("_T")
 
+# Per topic: one lane decodes while the other one writes.
 LANES = 2
 FETCH_BYTES = 8 << 20
 BUFFERED_BATCHES = 4
@@ -157,8 +70,8 @@ class SinkTopic:
 
 
 @dataclass(frozen=True, slots=True)
-class _PreparedBatch:
-    """A decoded batch: the rows to write and to delete, the invalid records, and the series that are new to the catalogue."""
+class _PreparedSlice:
+    """Decoded records: the rows to write and to delete, the invalid records, and the series that are new to the catalogue."""
 
     records: RecordColumns
     rows: RowBatches
@@ -166,6 +79,7 @@ class _PreparedBatch:
     errors: list[RowError]
     ages: RowAges
     new_series: NewSeries | None
+    urgency: Urgency
 
 
 @dataclass(slots=True)
@@ -180,8 +94,8 @@ class SinkCounts:
 class Sink:
     """The sink of one process: `app` is its Faust app, `writer` writes to Cassandra.
 
-    A fetched batch is decoded in a thread while others are written, and acknowledged when Cassandra has acknowledged all of
-    its rows. While Cassandra is unavailable, consumption is paused. On a rebalance, batches that do not finish soon are
+    Fetched batches wait for a lane (`waiting_batches`), and are acknowledged when Cassandra has acknowledged all of their
+    rows. While Cassandra is unavailable, consumption is paused. On a rebalance, batches that do not finish soon are
     abandoned without acknowledgement, and the next owner of the partition reads them again.
     """
 
@@ -236,8 +150,13 @@ class Sink:
         self.counts = SinkCounts()
         self._publisher: Publisher | None = None
         self._pool = ThreadPoolExecutor(2, "fluvial-rows")
-        self._lanes: set[asyncio.Task[None]] = set()
-        self._lane_free = asyncio.Event()
+        #: Whether a worker on the same processors is about to publish many more rows to a topic. Then small batches would
+        #: only slow it down.
+        self.expects_more: Callable[[str], bool] = lambda topic: False
+        self._waiting = WaitingBatches(clients.clock)
+        # The running lanes, with their topics.
+        self._lanes: dict[asyncio.Task[None], str] = {}
+        self._released = asyncio.Event()
         self._paused = False
         self._warned_expired: set[str] = set()
         self.app: BatchApp = clients.app(
@@ -257,6 +176,7 @@ class Sink:
         for name in self._topics:
             self.app.agent(self.app.batch_topic(name), name=f"fluvial.sink.{name}")(self._agent)
         self.app.timer(1.0, name="fluvial.sink.pauses")(self._follow_pauses)
+        self.app.timer(1.0, name="fluvial.sink.lanes")(self._start_all_lanes)
 
     def _warm_up(self, topic: SinkTopic) -> None:
         """Process an empty batch, which compiles the loops and finds errors before the first row."""
@@ -281,54 +201,58 @@ class Sink:
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
             batch.hold()
-            if await self._free_lane():
-                lane = asyncio.create_task(self._handle(batch))
-                self._lanes.add(lane)
-                lane.add_done_callback(self._lane_ended)
+            if await self._wait_for_room(batch.topic):
+                self._waiting.add(batch)
+                self._start_lanes(batch.topic)
 
-    async def _free_lane(self) -> bool:
-        """Wait for a free lane; return false if a rebalance has started: then the batch will be read again."""
-        while len(self._lanes) >= LANES:
-            if not self.app.flow_control.is_active():
-                return False
-            self._lane_free.clear()
-            try:
+    async def _wait_for_room(self, topic: str) -> bool:
+        """Wait until another batch fits; return false if a rebalance has started: then the batch will be read again."""
+        while not self._waiting.has_room(topic) and self.app.flow_control.is_active():
+            self._released.clear()
+            with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(0.5):
-                    await self._lane_free.wait()
-            except TimeoutError:
-                continue
+                    await self._released.wait()
         return bool(self.app.flow_control.is_active())
 
-    def _lane_ended(self, lane: "asyncio.Task[None]") -> None:
-        self._lanes.discard(lane)
-        self._lane_free.set()
+    async def _start_all_lanes(self) -> None:
+        for topic in self._topics:
+            self._start_lanes(topic)
 
-    async def _handle(self, batch: FetchedBatch) -> None:
+    def _start_lanes(self, topic: str) -> None:
+        """Start writing waiting batches of a topic, unless all of its lanes are busy or it is better to wait for more."""
+        while self._waiting.is_waiting(topic) and list(self._lanes.values()).count(topic) < LANES:
+            if self.app.failure is not None or (self.expects_more(topic) and self._waiting.can_wait(topic)):
+                return
+            batches = self._waiting.take(topic)
+            lane = asyncio.create_task(self._handle(batches))
+            self._lanes[lane] = topic
+            lane.add_done_callback(partial(self._end_lane, batches))
+
+    def _end_lane(self, batches: Sequence[FetchedBatch], lane: "asyncio.Task[None]") -> None:
+        topic = self._lanes.pop(lane)
+        self._waiting.release(batches)
+        self._released.set()
+        if not lane.cancelled():
+            self._start_lanes(topic)
+
+    async def _handle(self, batches: Sequence[FetchedBatch]) -> None:
+        """Write consecutive batches of one partition, and acknowledge them."""
         try:
-            loop = asyncio.get_running_loop()
-            while True:
-                try:
-                    found = await loop.run_in_executor(self._pool, self._prepare, batch)
-                    break
-                except RegistryUnavailableError as e:
-                    log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
-                    with self.app.expected_wait("the schema registry is unavailable"):
-                        await asyncio.sleep(REGISTRY_RETRY_SECONDS)
-            refused = await self._written(batch, found)
-            if found.deletions is not None:
-                refused += await self.writer.try_write(found.deletions)
-            if found.new_series is not None and self._catalogue is not None:
-                await self._catalogue.write(found.new_series)
-            dead = await loop.run_in_executor(self._pool, self._dead_letters, found, refused)
-            self._count(batch, found, refused, len(dead))
-            if dead:
-                log.error(
-                    "%s: sending %d bad records of %d to the dead-letter topic", batch, len(dead), len(found.records)
-                )
-                publisher = await self._publishing()
-                await (await publisher.publish_records(f"{batch.topic}.dead-letter", dead))
+            topic = self._topics[batches[0].topic]
+            records = await self._in_thread(lambda: without_erased(read_records(batches), topic.erased_offsets))
+            errors: list[RowError] = []
+            slices = await self._in_thread(partial(slices_by_key, records))
+            for rows in slices:
+                errors += await self._write_slice(records, rows)
+                if len(slices) > 1 or self._waiting.is_waiting(topic.name):
+                    # Under overload, a partition can wait for minutes until it has had its turn and is acknowledged.
+                    self.app.advancing_topics.add(topic.name)
+            await self._publish_dead_letters(records, sorted(errors, key=lambda error: error.row))
+            if len(records):
+                self.group_metrics.handled(topic.name, records.partition, int(records.timestamp[-1]))
             failpoints.hit("sink.between-write-and-commit")
-            batch.ack()
+            for batch in batches:
+                batch.ack()
         except asyncio.CancelledError:
             raise
         except Exception as e:
@@ -336,25 +260,58 @@ class Sink:
             if not isinstance(e, FluvialError):
                 raise
 
-    async def _written(self, batch: FetchedBatch, found: _PreparedBatch) -> list[RowError]:
-        """Write the rows; return those that Cassandra rejects."""
-        if not self._traces.on:
-            return await self.writer.try_write(found.rows)
-        span = self._traces.processing(
-            self._settings.group, batch.topic, batch.partition, len(found.records), batch.first_offset,
-            traceparents(found.records),
-        )  # fmt: skip
-        if span is None:
-            return await self.writer.try_write(found.rows)
-        table = self._topics[batch.topic].target.table.name
-        with span, self._traces.writing(span, self._keyspace, table, sum(found.rows.counts)):
-            return await self.writer.try_write(found.rows)
+    async def _write_slice(self, records: RecordColumns, rows: I64) -> list[RowError]:
+        """Write some of the records; return the errors of those that are invalid or that Cassandra rejects."""
+        while True:
+            try:
+                prepared = await self._in_thread(lambda: self._prepare(select_records(records, rows)))
+                break
+            except RegistryUnavailableError as e:
+                log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
+                with self.app.expected_wait("the schema registry is unavailable"):
+                    await asyncio.sleep(REGISTRY_RETRY_SECONDS)
+        rejected = await self._write_rows(prepared)
+        if prepared.deletions is not None:
+            rejected += await self.writer.try_write(prepared.deletions)
+        if prepared.new_series is not None and self._catalogue is not None:
+            await self._catalogue.write(prepared.new_series)
+        table, ages = self._topics[records.topic].target.table.name, prepared.ages.without([e.row for e in rejected])
+        self.metrics.count_written(records.topic, table, len(prepared.records), ages)
+        return [
+            replace(error, row=int(np.searchsorted(records.offset, prepared.records.offset[error.row])))
+            for error in (*prepared.errors, *rejected)
+        ]
 
-    def _count(self, batch: FetchedBatch, found: _PreparedBatch, refused: list[RowError], dead: int) -> None:
-        table = self._topics[batch.topic].target.table.name
-        self.metrics.written(batch.topic, table, len(found.records), dead, found.ages.without([e.row for e in refused]))
-        if len(found.records):
-            self.group_metrics.handled(batch.topic, batch.partition, int(found.records.timestamp[-1]))
+    async def _write_rows(self, prepared: _PreparedSlice) -> list[RowError]:
+        """Write the rows; return those that Cassandra rejects."""
+        records, span = prepared.records, None
+        if self._traces.on and len(records):
+            span = self._traces.processing(
+                self._settings.group,
+                records.topic,
+                records.partition,
+                len(records),
+                int(records.offset.min()),
+                traceparents(records),
+            )
+        if span is None:
+            return await self.writer.try_write(prepared.rows, prepared.urgency)
+        table = self._topics[records.topic].target.table.name
+        with span, self._traces.writing(span, self._keyspace, table, sum(prepared.rows.counts)):
+            return await self.writer.try_write(prepared.rows, prepared.urgency)
+
+    async def _publish_dead_letters(self, records: RecordColumns, errors: Sequence[RowError]) -> None:
+        self.counts.dead_lettered += len(errors)
+        letters = await self._in_thread(partial(self._topics[records.topic].dead_letters, records, errors))
+        self.metrics.count_dead_letters(records.topic, len(letters))
+        if letters:
+            message = "%s[%d]: sending %d bad records of %d to the dead-letter topic"
+            log.error(message, records.topic, records.partition, len(letters), len(records))
+            publisher = await self._ensure_publisher()
+            await (await publisher.publish_records(f"{records.topic}.dead-letter", letters))
+
+    async def _in_thread(self, call: Callable[[], _T]) -> _T:
+        return await asyncio.get_running_loop().run_in_executor(self._pool, call)
 
     def not_ready_reason(self) -> str | None:
         """Return why the sink is not ready; None if it is. Blocking."""
@@ -368,9 +325,8 @@ class Sink:
             return e.message
         return None
 
-    def _prepare(self, batch: FetchedBatch) -> _PreparedBatch:
-        topic, plan = self._topics[batch.topic], self._plans[batch.topic]
-        records = without_erased(batch.columns(), topic.erased_offsets)
+    def _prepare(self, records: RecordColumns) -> _PreparedSlice:
+        topic, plan = self._topics[records.topic], self._plans[records.topic]
         events = topic.decoder.decode(records)
         if (is_erased := erased_rows(events, topic.erased_windows)).any():
             records = select_records(records, np.flatnonzero(~is_erased))
@@ -394,7 +350,7 @@ class Sink:
         deletions = None
         if deletes.any():
             deletions = deletion_batches(
-                self._delete_plans[batch.topic],
+                self._delete_plans[topic.name],
                 columns,
                 np.flatnonzero(deletes),
                 stamps.written,
@@ -402,16 +358,12 @@ class Sink:
             )
         self.counts.read += len(records)
         self.counts.nulls += int((~events.ok).sum()) - len(events.errors)
-        self._warn_expired(batch.topic, topic, rows.expired)
+        self._warn_expired(topic.name, topic, rows.expired)
         new_series = (
             self._catalogue.find_new(plan, topic.target.time, columns, chosen) if self._catalogue is not None else None
         )
-        return _PreparedBatch(records, rows, deletions, errors, row_ages(records, events, rows.source), new_series)
-
-    def _dead_letters(self, found: _PreparedBatch, refused: list[RowError]) -> Sequence[ProducerRecord]:
-        errors = sorted([*found.errors, *refused], key=lambda e: e.row)
-        self.counts.dead_lettered += len(errors)
-        return self._topics[found.records.topic].dead_letters(found.records, errors)
+        ages = row_ages(records, events, rows.source)
+        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages))
 
     def _warn_expired(self, name: str, topic: SinkTopic, expired: int) -> None:
         """Warn once per topic about rows that are too old for their table; `CassandraWriter.counts` has their number."""
@@ -423,6 +375,7 @@ class Sink:
             )
 
     async def _on_revoked(self, tps: frozenset[TP]) -> None:
+        self._waiting.discard_waiting()
         if self._lanes and not self._away:
             await asyncio.wait(set(self._lanes), timeout=HAND_OVER_SECONDS)
         given_up = [lane for lane in self._lanes if not lane.done()]
@@ -449,10 +402,16 @@ class Sink:
     def _away(self) -> bool:
         return self.writer.paused or (self._catalogue is not None and self._catalogue.paused)
 
-    async def _publishing(self) -> Publisher:
+    async def _ensure_publisher(self) -> Publisher:
         if self._publisher is None:
             self._publisher = await self.app.add_async_context(self._clients.publisher(self._kafka))
         return self._publisher
+
+
+def _urgency(plan: InsertPlan, ages: RowAges) -> Urgency:
+    if (ages.events != NO_TIME).any():
+        return Urgency.FINAL
+    return Urgency.EARLY if "window_start" in plan.clustering else Urgency.LATEST
 
 
 def gap_hint(gaps: Sequence[Gap]) -> str:

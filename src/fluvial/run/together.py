@@ -2,8 +2,9 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from functools import partial
 
 from fluvial.avro.registry import Registry
 from fluvial.declare.graph import Catalog
@@ -26,6 +27,8 @@ from fluvial.transport.publisher import Publisher
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.5
+# While the worker has so many records of a pipeline left to read, the sink collects its rows.
+BACKFILL_RECORDS = 200_000
 
 
 async def run_together(settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None) -> None:
@@ -79,10 +82,16 @@ async def _worker_and_sink(
         with Registry(settings.registry) as registry:
             worker = build_worker(settings, catalog, registry, from_available, traces=tracing)
             sink = build_sink(settings, catalog, registry, from_available, traces=tracing)
+            sink.expects_more = partial(_is_backfilling, worker, {p.result_topic: p.source for p in catalog.pipelines})
             try:
                 yield worker, sink
             finally:
                 sink.close()
+
+
+def _is_backfilling(worker: Worker, sources: Mapping[str, str], result_topic: str) -> bool:
+    stages = (stage for tp, stage in worker.stages.items() if tp.topic == sources.get(result_topic))
+    return sum(stage.unread_offsets for stage in stages) >= BACKFILL_RECORDS
 
 
 def _ready(worker: Worker, sink: Sink, ticker: Ticker | None = None) -> ReadinessCheck:
@@ -101,6 +110,8 @@ def _ready(worker: Worker, sink: Sink, ticker: Ticker | None = None) -> Readines
 async def _caught_up(
     settings: Settings, progress: GroupProgress, worker: Worker, sink: Sink, topics: set[str], report: ReportProgress
 ) -> None:
+    # Open windows are published last. They belong into the same batches as the other rows of their keys.
+    sink.expects_more = lambda topic: not _has_corrections(worker)
     await worker.assigned.wait()
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
     while True:
@@ -116,11 +127,20 @@ async def _caught_up(
         await asyncio.sleep(POLL_SECONDS)
     await worker.finish()
     await worker.publish_open_rows()
+    sink.expects_more = lambda topic: False
     await worker.repair_all()
     await worker.checkpoint()  # for the ledger: a stop may leave out large states
     await _wait_for_no_lag(progress, settings.sink.group, {t.name for t in sink.app.batch_topics}, "sink", report)
     await worker.split_watch.check_now()
     log.info("caught up: everything that was in the topics is in Cassandra")
+
+
+def _has_corrections(worker: Worker) -> bool:
+    """Return whether repairs or corrections of alerts are pending. They read rows, so the sink must not hold any back."""
+    return any(
+        pending_corrections(stage) or any(repairs.pending for repairs in stage.repairs.values())
+        for stage in worker.stages.values()
+    )
 
 
 async def _wait_for_no_lag(

@@ -122,6 +122,7 @@ class SimulatedApp:
         self.conf = SimpleNamespace(id=group)
         self.flow_control = self.consumer = self
         self.failure: BaseException | None = None
+        self.advancing_topics: set[str] = set()
         self.topic_ids: Mapping[str, str] = {}
         self.drain_seconds = 30.0
         self.frozen = False

@@ -171,6 +171,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     #: The number of assignments, and for how many seconds the most delayed partition has had waiting records but no progress.
     assignments: int = 0
     standing_seconds: float = 0.0
+    #: Topics on which agents have advanced without acknowledging anything. The watchdog empties it.
+    advancing_topics: set[str]
     #: Whether a regular stop leaves the group. A static member that does not leave keeps its partitions for the session.
     leaves_group: bool = True
     instance_id: str | None = None
@@ -392,6 +394,7 @@ def batch_app(
     app.gaps = gaps or GapPolicy()
     app.kafka = kafka
     app.stall_seconds = stall_seconds
+    app.advancing_topics = set()
     app.drain_seconds = drain_seconds
     app.fetch_options = FetchOptions(fetch_bytes)
     app.buffered_batches = buffered_batches

@@ -89,6 +89,8 @@ class Watchdog(Service):  # type: ignore[misc]
             # While this process itself was suspended, there could be no progress.
             now += min(time.monotonic() - looked, 2 * every)
             looked = time.monotonic()
+            progress = {tp: since for tp, since in progress.items() if tp.topic not in self.app.advancing_topics}
+            self.app.advancing_topics.clear()
             progress, stalled = find_stalled(progress, readings, now, self.stall_seconds)
             self.app.standing_seconds = max((now - p.since for p in progress.values()), default=0.0)
             if stalled and not self.should_stop:

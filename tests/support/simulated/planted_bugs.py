@@ -89,17 +89,19 @@ def _written_now(stamps: RowTimestamps) -> RowTimestamps:
 
 
 @plant(plan_filters.sinks_killed_amid_an_outage, Sink, "_handle")
-async def commit_before_the_write(handle: Any, sink: Sink, batch: Any) -> None:
-    batch.ack()
-    await handle(sink, batch)
+async def commit_before_the_write(handle: Any, sink: Sink, batches: Any) -> None:
+    for batch in batches:
+        batch.ack()
+    await handle(sink, batches)
 
 
 @plant(plan_filters.sinks_stopped_amid_an_outage, Sink, "_handle")
-async def acknowledgement_on_exception(handle: Any, sink: Sink, batch: Any) -> None:
+async def acknowledgement_on_exception(handle: Any, sink: Sink, batches: Any) -> None:
     try:
-        await handle(sink, batch)
+        await handle(sink, batches)
     finally:
-        batch.ack()
+        for batch in batches:
+            batch.ack()
 
 
 @plant(plan_filters.always, tables, "result_timestamps")

@@ -14,7 +14,7 @@ from faust.types import TP
 from fluvial import metrics
 from fluvial.metrics import MetricFamily, ServiceCollector
 from fluvial.records import Doubles, EventColumns, Longs, RecordColumns, Spans
-from fluvial.sinks.app import NO_TIME, SinkMetrics, row_ages
+from fluvial.sinks.sink_metrics import NO_TIME, SinkMetrics, row_ages
 from fluvial.sinks.writer import WriterCounts
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
@@ -173,7 +173,8 @@ def test_end_to_end_latency_starts_at_the_end_of_final_windows() -> None:
     )  # fmt: skip
     meter = SinkMetrics(writer, ("r", "other"), wall=lambda: 1000.0)
     assert {r.name.name: r for r in meter.collect()}[metrics.SINK_DEAD.name].samples == {("r",): 0, ("other",): 0}
-    meter.written("r", "table", 3, 1, found)
+    meter.count_written("r", "table", 3, found)
+    meter.count_dead_letters("r", 1)
     shown: dict[str, MetricFamily] = {r.name.name: r for r in meter.collect()}
     end_to_end: Any = shown[metrics.END_TO_END.name].samples["table",]
     buckets, total = end_to_end.cumulative()
@@ -193,7 +194,8 @@ def test_rejected_rows_are_counted_without_latency() -> None:
     )
     catalogue: Any = SimpleNamespace(counts=WriterCounts(rejected=4))
     meter = SinkMetrics(writer, ("r",), catalogue, wall=lambda: 1000.0)
-    meter.written("r", "table", 2, 1, found.without([1]))
+    meter.count_written("r", "table", 2, found.without([1]))
+    meter.count_dead_letters("r", 1)
     shown = {r.name: r.samples for r in meter.collect()}
     assert shown[metrics.SINK_ROWS] == {(): 1}
     assert shown[metrics.SINK_NOT_WRITTEN] == {("expired",): 0, ("superseded",): 0, ("rejected",): 1}

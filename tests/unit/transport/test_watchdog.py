@@ -4,6 +4,7 @@ import asyncio
 import logging
 import time
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from faust.types import TP
@@ -79,7 +80,7 @@ async def test_time_of_a_suspended_process_does_not_count(monkeypatch: pytest.Mo
 
     failed = asyncio.Event()
     app = SimpleNamespace(
-        rebalancing=False, is_waiting=False, log=logging.getLogger(), fail_stop=fail_stop,
+        rebalancing=False, is_waiting=False, advancing_topics=set(), log=logging.getLogger(), fail_stop=fail_stop,
         consumer=SimpleNamespace(flow_active=True, partition_status=readings, prefixes={}, in_progress=set()),
         agents=SimpleNamespace(human_tracebacks=lambda: ""),
     )  # fmt: skip
@@ -87,3 +88,26 @@ async def test_time_of_a_suspended_process_does_not_count(monkeypatch: pytest.Mo
     async with lag.Watchdog(app, stall_seconds=0.4), asyncio.timeout(30):
         await failed.wait()
     assert len(looks) > 5, "a real stall takes several checks after the suspension"
+
+
+async def test_partitions_of_a_topic_on_which_agents_advance_are_not_stalled() -> None:
+    checks, failed = 0, asyncio.Event()
+
+    async def readings() -> dict[TP, PartitionStatus]:
+        nonlocal checks
+        if (checks := checks + 1) <= 20:
+            app.advancing_topics.add(P.topic)
+        return {P: WAITING}
+
+    app = SimpleNamespace(
+        rebalancing=False,
+        is_waiting=False,
+        advancing_topics=set(),
+        log=logging.getLogger(),
+        fail_stop=AsyncMock(side_effect=lambda error: failed.set()),
+        consumer=SimpleNamespace(flow_active=True, partition_status=readings, prefixes={}, in_progress=set()),
+        agents=SimpleNamespace(human_tracebacks=lambda: ""),
+    )
+    async with lag.Watchdog(app, stall_seconds=0.1), asyncio.timeout(30):
+        await failed.wait()
+    assert checks > 20

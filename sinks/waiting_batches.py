@@ -1,0 +1,126 @@
+"""Fetched batches that wait for their turn, and are then written together.
+
+A fetch has about one row per Cassandra partition, and a request costs several times as much as a row. So the sink reads ahead
+while it writes, and then takes everything that has arrived for one Kafka partition. The further Cassandra falls behind, the
+fuller its batches get, and the more early rows are replaced before they are written.
+"""
+
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import numpy as np
+
+from fluvial.columns import concat_spans
+from fluvial.records import I64, RecordColumns, Spans
+from fluvial.sinks.rows import group_keys
+from fluvial.transport.fetch import FetchedBatch
+
+# Limits of everything that waits or is being written. Batches wait as they were fetched, which is about 70 bytes per row.
+MAX_RECORDS, MAX_BYTES = 1_500_000, 128 << 20
+# Limits of what is written together. It takes about three times its fetched size meanwhile.
+TAKEN_RECORDS, TAKEN_BYTES = 300_000, 24 << 20
+# How long batches may wait although a lane is free, if more are expected.
+MAX_WAIT_SECONDS = 30.0
+# So many records are decoded at a time. Their columns and cells take about 1 KB per row.
+SLICE_RECORDS = 16_000
+
+
+class WaitingBatches:
+    """The batches of all topics from `add` until `release`. Partitions take turns."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._waiting_since: dict[tuple[str, int], float] = {}
+        self._waiting: dict[str, dict[int, deque[FetchedBatch]]] = {}
+        self._batches_of_topic = Counter[str]()
+        self._records = 0
+        self._bytes = 0
+
+    def has_room(self, topic: str) -> bool:
+        """Return whether a topic may add a batch. One without any always may, so that no backlog blocks other topics."""
+        return not self._batches_of_topic[topic] or (self._records < MAX_RECORDS and self._bytes < MAX_BYTES)
+
+    def is_waiting(self, topic: str) -> bool:
+        """Return whether a topic has batches that were not taken."""
+        return bool(self._waiting.get(topic))
+
+    def can_wait(self, topic: str) -> bool:
+        """Return whether there is room and time to collect more for the batches that `take` would return."""
+        partition = next(iter(self._waiting.get(topic, ())), None)
+        if partition is None:
+            return True
+        return self.has_room(topic) and self._clock() < self._waiting_since[topic, partition] + MAX_WAIT_SECONDS
+
+    def add(self, batch: FetchedBatch) -> None:
+        """Add the next batch of a partition."""
+        self._waiting.setdefault(batch.topic, {}).setdefault(batch.partition, deque()).append(batch)
+        self._waiting_since.setdefault((batch.topic, batch.partition), self._clock())
+        self._count([batch], 1)
+
+    def take(self, topic: str) -> list[FetchedBatch]:
+        """Return consecutive batches of the topic's partition that has waited longest; none if nothing waits."""
+        partitions = self._waiting.get(topic)
+        if not partitions:
+            return []
+        partition = next(iter(partitions))
+        waiting = partitions.pop(partition)
+        batches = [waiting.popleft()]
+        size = batches[0].size_bytes
+        while waiting:
+            size += waiting[0].size_bytes
+            is_full = size > TAKEN_BYTES or waiting[0].next_offset - batches[0].first_offset > TAKEN_RECORDS
+            if is_full or waiting[0].first_offset != batches[-1].next_offset:
+                partitions[partition] = waiting
+                break
+            batches.append(waiting.popleft())
+        else:
+            del self._waiting_since[topic, partition]
+        return batches
+
+    def release(self, batches: Sequence[FetchedBatch]) -> None:
+        """Free the room of batches that were taken."""
+        self._count(batches, -1)
+
+    def discard_waiting(self) -> None:
+        """Forget the batches that were not taken."""
+        for topic in self._waiting:
+            while batches := self.take(topic):
+                self.release(batches)
+
+    def _count(self, batches: Sequence[FetchedBatch], sign: int) -> None:
+        for batch in batches:
+            self._batches_of_topic[batch.topic] += sign
+            self._records += sign * (batch.next_offset - batch.first_offset)
+            self._bytes += sign * batch.size_bytes
+
+
+def read_records(batches: Sequence[FetchedBatch]) -> RecordColumns:
+    """Return the records of consecutive batches of one partition.
+
+    Raises:
+        CorruptRecordBatchError: see `FetchedBatch.columns`.
+    """
+    parts = [batch.columns() for batch in batches]
+    if len(parts) == 1:
+        return parts[0]
+    values = concat_spans([part.value for part in parts])
+    shift = values.start - np.concatenate([part.value.start for part in parts])
+    header_start = np.concatenate([part.header_start for part in parts])
+    key_start, key_length = (np.concatenate([getattr(p.key, name) for p in parts]) for name in ("start", "length"))
+    return replace(
+        parts[-1],
+        offset=np.concatenate([part.offset for part in parts]),
+        timestamp=np.concatenate([part.timestamp for part in parts]),
+        key=Spans(values.buffer, key_start + shift, key_length),
+        value=values,
+        header_start=np.where(header_start < 0, -1, header_start + shift),
+    )
+
+
+def slices_by_key(records: RecordColumns) -> list[I64]:
+    """Divide the numbers of the records into slices, so that the records of a key are together and in order."""
+    if len(records) <= SLICE_RECORDS:
+        return [np.arange(len(records))]
+    order = np.argsort(group_keys(records.key)[0], kind="stable")
+    return np.array_split(order, -(-len(records) // SLICE_RECORDS))
