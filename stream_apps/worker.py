@@ -3,12 +3,11 @@
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from faust.types import TP
 
@@ -22,10 +21,14 @@ from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.alert_corrections.evaluation import AlertHistory
 from fluvial.stream_apps.alert_corrections.service import POLL_SECONDS, AlertCorrector
 from fluvial.stream_apps.catch_up import CatchUpReader
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoint_writer import CheckpointWriter, worth_a_checkpoint
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
+from fluvial.stream_apps.gap_hint import gap_hint
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.placement import Partitioning
+from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
 from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder
 from fluvial.stream_apps.repair.service import RepairHost, RepairLog, RepairService
@@ -34,22 +37,20 @@ from fluvial.stream_apps.split_watch import FindSplitKeys, SplitWatch
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.topic_guard import CHECK_SECONDS, TopicGuard, require_same_shape
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.timestamps import readable_utc
 from fluvial.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.transport.admin import RIGHTS_HINT, TopicShape
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.dead_letters import DeadLetterLimit
-from fluvial.transport.deployment import APPLY_HINT, Deployment
+from fluvial.transport.deployment import Deployment
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.lag import GroupMetrics
-from fluvial.transport.publisher import LINGER_MS, Delivery, Publisher, publish_traced, traceparents
+from fluvial.transport.publisher import LINGER_MS, Delivery, Publisher, traceparents
 from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 # `PartitionStage.process` or `PartitionStage.catch_up`.
 _Step = Callable[[RecordColumns, int], StageOutput]
 
@@ -62,14 +63,6 @@ FETCH_BYTES = 2 << 20
 REGISTRY_RETRY_SECONDS = 5.0
 # Part of the time for a rebalance that checkpoints may take.
 HAND_OVER_SHARE = 0.8
-# Below this size, checkpoints are cheap: every revoked partition gets one.
-LARGE_STATE_BYTES = 256 << 20
-# Writing this much of a checkpoint takes about as long as processing a record again.
-BYTES_PER_RECORD = 1_000
-# The share of CPU time that checkpoints may take; if they would take more, they are written less often.
-CHECKPOINT_SHARE = 0.05
-# After this time, partitions that would be slow to recover get a checkpoint regardless of that share.
-LONG_PAUSE_SECONDS = 60.0
 # How often overdue rows are looked for; in a backlog, later records replace most of them within moments.
 OVERDUE_SECONDS, BACKLOG_OVERDUE_SECONDS = 1.0, 60.0
 # Silent keys are looked for so many times within `worker.silence_seconds`. After a failure, the next ticks wait.
@@ -87,24 +80,6 @@ class _BatchOutput:
     def done(self, error: BaseException | None = None) -> None:
         if self.span is not None:
             self.span.end(error)
-
-
-@dataclass(slots=True, eq=False)
-class _PartitionState:
-    """The stage of an assigned partition: running tasks, unacknowledged output, and the offset of its last checkpoint."""
-
-    stage: PartitionStage
-    topic_id: str
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    working: set[asyncio.Task[None]] = field(default_factory=set)
-    unfinished: set[asyncio.Task[None]] = field(default_factory=set)
-    checkpointing: asyncio.Lock = field(default_factory=asyncio.Lock)
-    checkpointed: int = -1
-    # When overdue rows were last looked for.
-    searched_at: float = 0.0
-    # The state is ahead of the published output: it must not be checkpointed.
-    broken: bool = False
-    has_new_repairs: bool = False
 
 
 class Worker:
@@ -159,10 +134,9 @@ class Worker:
         self._store = CheckpointStore(
             kafka, checkpoints, partitions[checkpoints], clients.read_checkpoints, clients.rng, clients.cpu_clock
         )
-        self._states: dict[TP, _PartitionState] = {}
+        self._states: dict[TP, PartitionState] = {}
         self._publisher: Publisher | None = None
         self._checkpoint_publisher: Publisher | None = None
-        self._cost, self._not_before, self._paused_at = 0.0, 0.0, 0.0
         self._ticks_not_before = 0.0
         #: False in a bounded run: it publishes no overdue rows and no ticks, so that its output follows from the log alone.
         self.is_live = True
@@ -197,9 +171,19 @@ class Worker:
         self.split_watch = SplitWatch(self._has_misplaced_events, find_split_keys)
         self.metrics = WorkerMetrics(split_keys=self.split_watch.collect)
         self.group_metrics = GroupMetrics(self.app)
+        self._checkpoints = CheckpointWriter(
+            app=self.app,
+            store=self._store,
+            generation=settings.generation,
+            states=self._states.values,
+            partitions=partitions,
+            publisher=self._ensure_checkpoint_publisher,
+            metrics=self.metrics,
+            clients=clients,
+        )
         for topic in plans:
             self.app.agent(self.app.batch_topic(topic), name=f"fluvial.{topic}")(self._agent)
-        self.app.timer(settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoint_all)
+        self.app.timer(settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
         self.app.timer(OVERDUE_SECONDS, name="fluvial.overdue-rows")(self._publish_all_overdue_rows)
         if settings.silence_seconds and any(
             is_closed_by_ticks(plan, p) for plan in plans.values() for p in plan.pipelines
@@ -223,7 +207,7 @@ class Worker:
     async def finish(self) -> None:
         """Return when Kafka has acknowledged the output of everything that was processed so far."""
         for state in list(self._states.values()):
-            await _wait_for_tasks(state)
+            await wait_for_tasks(state)
 
     @property
     def repair_jobs(self) -> int:
@@ -248,8 +232,8 @@ class Worker:
                 await self._publish_and_wait(await self._in_thread(self._encode, state.stage, rows))
 
     async def checkpoint(self) -> None:
-        """Write a checkpoint of every partition that has advanced: one after the other, because each copies its state."""
-        await self._checkpoint_each(list(self._states.values()))
+        """Write a checkpoint of every partition that has advanced."""
+        await self._checkpoints.write_each(self._states.values())
 
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
@@ -267,10 +251,10 @@ class Worker:
             # Not awaited directly: cancelling it would leave the state ahead of the published output.
             await asyncio.wait([self._start(state, batch, state.stage.catch_up)])
 
-    def _start(self, state: _PartitionState, batch: FetchedBatch, step: _Step) -> asyncio.Task[None]:
-        return _start_task(self._handle(state, batch, step), state.working)
+    def _start(self, state: PartitionState, batch: FetchedBatch, step: _Step) -> asyncio.Task[None]:
+        return start_task(self._handle(state, batch, step), state.working)
 
-    async def _handle(self, state: _PartitionState, batch: FetchedBatch, step: _Step) -> None:
+    async def _handle(self, state: PartitionState, batch: FetchedBatch, step: _Step) -> None:
         """Process an admitted batch; partitions run concurrently, the batches of each in order."""
         try:
             async with state.lock:  # waiting tasks get it in the order of their batches
@@ -282,7 +266,7 @@ class Worker:
                     await self._guard.confirm(batch)
                 failpoints.hit("worker.between-fold-and-publish")
                 deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
-                _start_task(self._finish(batch, output, deliveries), state.unfinished)
+                start_task(self._finish(batch, output, deliveries), state.unfinished)
         except BaseException as e:
             state.broken = True
             if self._states.get(TP(batch.topic, batch.partition)) is state:
@@ -337,7 +321,7 @@ class Worker:
         )
 
     async def _publish_and_wait(self, output: list[EncodedColumns | EncodedRecords]) -> None:
-        await _wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
+        await wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
 
     @property
     def _is_following(self) -> bool:
@@ -350,9 +334,9 @@ class Worker:
             if (is_due or not state.stage.is_backlog) and self._is_following:
                 # In a task of its own: cancelling this timer must not release the lock while a thread uses the stage.
                 publishing = self._stop_on_error(partial(self._publish_overdue_rows, state))
-                await asyncio.wait([_start_task(publishing, state.working)])
+                await asyncio.wait([start_task(publishing, state.working)])
 
-    async def _publish_overdue_rows(self, state: _PartitionState) -> None:
+    async def _publish_overdue_rows(self, state: PartitionState) -> None:
         stage = state.stage
         async with state.lock:
             if state.broken or self.app.failure is not None:
@@ -360,15 +344,15 @@ class Worker:
             now = state.searched_at = self._clients.clock()
             output = await self._in_thread(lambda: self._encode(stage, stage.overdue_rows(now)))
             if deliveries := await publish_output(output, await self._ensure_publisher()):
-                _start_task(self._stop_on_error(partial(_wait_for_deliveries, deliveries)), state.unfinished)
+                start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
 
     async def _close_silent_keys(self) -> None:
         for state in list(self._states.values()):
             if self._is_following and not state.stage.is_backlog and self._clients.clock() >= self._ticks_not_before:
                 closing = self._stop_on_error(partial(self._publish_closing_ticks, state))
-                await asyncio.wait([_start_task(closing, state.working)])
+                await asyncio.wait([start_task(closing, state.working)])
 
-    async def _publish_closing_ticks(self, state: _PartitionState) -> None:
+    async def _publish_closing_ticks(self, state: PartitionState) -> None:
         topic, silence_ms = state.stage.plan.topic, int(self._settings.silence_seconds * 1000)
         async with state.lock:
             ticks = [] if state.broken else await self._in_thread(state.stage.closing_ticks, silence_ms)
@@ -393,7 +377,7 @@ class Worker:
     async def _finish(self, batch: FetchedBatch, output: _BatchOutput, deliveries: list[Delivery]) -> None:
         since = time.perf_counter()
         try:
-            await _wait_for_deliveries(deliveries)
+            await wait_for_deliveries(deliveries)
             failpoints.hit("worker.between-publish-and-ack")
             batch.ack()
             self.metrics.publish_seconds.observe(time.perf_counter() - since)
@@ -425,9 +409,9 @@ class Worker:
         await self._ensure_publisher()
         await self._ensure_checkpoint_publisher()
         for tp in self._states:
-            self._store.renew(self._place(tp))
+            self._store.renew(self._checkpoints.id_of(tp))
         new = [tp for tp in tps if tp not in self._states and tp.topic in self._plans]
-        groups = self._store.load_in_groups([self._place(tp) for tp in new])
+        groups = self._store.load_in_groups([self._checkpoints.id_of(tp) for tp in new])
         lacks_checkpoints = False
         while group := await asyncio.to_thread(next, groups, None):
             lacks_checkpoints |= any(snapshot is None for snapshot in group.values())
@@ -462,7 +446,7 @@ class Worker:
                 log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
         is_stored = snapshot is None or snapshot.get("revision", 0) == self.deployment.revision
         checkpointed = stage.next_offset if is_stored else -1
-        self._states[tp] = _PartitionState(
+        self._states[tp] = PartitionState(
             stage, self._topic_id(tp), checkpointed=checkpointed, searched_at=self._clients.clock()
         )
         self.metrics.assigned(stage)
@@ -478,7 +462,7 @@ class Worker:
             state.stage.identify_from(bounds[tp][1])
             # The partition's next owner must not choose another offset.
             state.checkpointed = -1
-            await self._checkpoint(state)
+            await self._checkpoints.write(state)
 
     def _check_identity(self, tp: TP, snapshot: Mapping[str, Any]) -> None:
         now = TopicShape(self._topic_id(tp), self._partitions[tp.topic])
@@ -491,7 +475,7 @@ class Worker:
     async def _on_skipped(self, gap: Gap) -> None:
         state = self._states[TP(gap.topic, gap.partition)]
         state.stage.skip(gap.lost, gap.first)
-        await self._checkpoint(state)
+        await self._checkpoints.write(state)
 
     def _choices(self, gaps: Sequence[Gap]) -> str:
         newest = {tp: h.stage.newest_ms for tp, h in self._states.items()}
@@ -503,70 +487,14 @@ class Worker:
         await self._catch_up.stop()
         revoked = [self._states[tp] for tp in tps if tp in self._states]
         for state in revoked:
-            await _wait_for_tasks(state)
+            await wait_for_tasks(state)
         try:
             async with asyncio.timeout_at(deadline):
-                for state in _worth_a_checkpoint(revoked):
-                    await self._checkpoint(state)
+                for state in worth_a_checkpoint(revoked):
+                    await self._checkpoints.write(state)
         except (FluvialError, TimeoutError) as e:
             # A large state may take longer than a rebalance allows. The next owner then continues from an older checkpoint.
             log.warning("revoked partitions have no new checkpoint: %s", str(e) or "no time left")
-
-    async def _checkpoint_all(self) -> None:
-        now = self._clients.clock()
-        try:
-            if now >= self._not_before:
-                self._cost = 0.0
-                await self.checkpoint()
-                self._not_before = self._clients.clock() + self._cost / CHECKPOINT_SHARE
-            elif now >= self._paused_at + LONG_PAUSE_SECONDS:
-                await self._checkpoint_each(_worth_a_checkpoint(list(self._states.values())))
-            else:
-                return
-        except FluvialError as e:
-            # A checkpoint is a cache: without a new one, recovery only takes longer.
-            log.warning("cannot write a checkpoint: %s", e)
-        self._paused_at = self._clients.clock()
-
-    async def _checkpoint_each(self, states: list[_PartitionState]) -> None:
-        for state in states:
-            if state in self._states.values():  # unless it has moved to another worker meanwhile
-                await self._checkpoint(state)
-
-    async def _checkpoint(self, state: _PartitionState) -> None:
-        async with state.checkpointing:
-            has_changed = state.stage.next_offset != state.checkpointed or state.has_new_repairs
-            if not has_changed and not state.stage.is_catching_up:
-                return
-            buffer, cost = await asyncio.to_thread(self._timed, state.stage.snapshot_buffer)
-            async with state.lock:
-                if state.broken:
-                    return
-                state.has_new_repairs = False
-                covers, since = state.stage.next_offset, time.perf_counter()
-                snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
-                snapshot["topic_id"] = state.topic_id
-                snapshot["partitions"] = self._partitions[state.stage.plan.topic]
-                snapshot[NEWEST_MS] = state.stage.newest_ms
-                stalled = time.perf_counter() - since
-                covered = set(state.unfinished)
-            if covered:
-                await asyncio.wait(covered)
-            if self.app.failure is not None:
-                return
-            place = self._place(TP(state.stage.plan.topic, state.stage.partition))
-            try:
-                written = await self._store.write(await self._ensure_checkpoint_publisher(), place, covers, snapshot)
-            except FluvialError:
-                self.metrics.checkpoint_failed(place.topic)
-                raise
-            state.checkpointed = covers
-            self.metrics.checkpoint(state.stage, covers, written.bytes, stalled)
-            self._cost += cost + more + written.cpu_seconds
-            log.debug(
-                "%s: checkpoint at %d: %d of %d blocks, %d bytes, stalled %.0f ms", place, covers, written.changed,
-                written.blocks, written.bytes, 1000 * stalled,
-            )  # fmt: skip
 
     def _note_repair(self, stage: PartitionStage, corrections: Sequence[Correction]) -> None:
         self.metrics.repair(stage, corrections)
@@ -589,9 +517,6 @@ class Worker:
             rebuilds=StageRebuilds(plan, tp.partition, self.deployment, self._erased_for_rebuilds),
         )
 
-    def _place(self, tp: TP) -> StateId:
-        return StateId(tp.topic, tp.partition, self._settings.generation)
-
     async def _ensure_publisher(self) -> Publisher:
         if self._publisher is None:
             linger_ms = min(max(LINGER_MS, LINGER_MS_PER_PARTITION * max(self._partitions.values())), MAX_LINGER_MS)
@@ -607,91 +532,9 @@ class Worker:
             self._checkpoint_publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._checkpoint_publisher
 
-    def _timed(self, call: Callable[..., _T], *args: Any) -> tuple[_T, float]:
-        """Return the result of ``call`` and its CPU seconds."""
-        before = self._clients.cpu_clock()
-        return call(*args), self._clients.cpu_clock() - before
-
     async def _in_thread(self, call: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
 
 
-async def publish_output(
-    output: list[EncodedColumns | EncodedRecords], publisher: Publisher, span: TraceSpan | None = None
-) -> list[Delivery]:
-    """Publish records; the returned deliveries complete when Kafka has acknowledged them. ``span`` goes into a header."""
-    deliveries = []
-    for m in output:
-        if isinstance(m, EncodedColumns):
-            deliveries += await publish_traced(publisher, m.topic, m.keys, m.values, span)
-        else:
-            deliveries.append(await publisher.publish_records(m.topic, m.records))
-    return deliveries
-
-
-@asynccontextmanager
-async def publisher_of(app: BatchApp, publisher: Publisher) -> AsyncIterator[Publisher]:
-    """Run a publisher until the app ends. After a failure, unacknowledged records are dropped: the next start repeats them."""
-    async with publisher:
-        yield publisher
-        if app.failure is not None:
-            await publisher.flush_or_abandon(0)
-
-
-def _start_task(work: Coroutine[Any, Any, None], running: set[asyncio.Task[None]]) -> asyncio.Task[None]:
-    task = asyncio.create_task(work)
-    running.add(task)
-    task.add_done_callback(running.discard)
-    return task
-
-
-async def _wait_for_deliveries(deliveries: Sequence[Delivery]) -> None:
-    for delivery in deliveries:
-        await delivery
-
-
 def _has_final_rows(output: StageOutput) -> bool:
     return any(isinstance(final := columns["final"], Longs) and final.values.any() for _, columns in output.rows)
-
-
-def _worth_a_checkpoint(revoked: list[_PartitionState]) -> list[_PartitionState]:
-    """Leave out large states whose records since the last checkpoint are quicker to repeat than to store."""
-    sizes = [state.stage.state_bytes() for state in revoked]
-    if sum(sizes) < LARGE_STATE_BYTES:
-        return revoked
-    return [
-        h
-        for h, size in zip(revoked, sizes, strict=True)
-        if (h.stage.next_offset - h.checkpointed) * BYTES_PER_RECORD >= size
-    ]
-
-
-async def _wait_for_tasks(state: _PartitionState) -> None:
-    while state.working or state.unfinished:
-        await asyncio.wait({*state.working, *state.unfinished})
-
-
-def gap_hint(gaps: Sequence[Gap], newest_ms: Mapping[TP, int]) -> str:
-    """Return the possible commands; ``newest_ms`` is the event time that each partition has reached."""
-    anew = [g for g in gaps if not g.lost]
-    if anew:
-        return f"new rows would lose against those from the longer log: {APPLY_HINT}"
-    accept = " ".join(f"--from-available {g.choice}" for g in gaps)
-    spans = [_span(g, newest_ms.get(TP(g.topic, g.partition))) for g in gaps]
-    return (
-        f"1. continue without them, once; the ledger counts them as skipped: fluvial worker {accept}; "
-        f"windows that lack events: {'; '.join(spans)}. "
-        "2. If `fluvial archive` has them: do 1, then recompute these windows with fluvial replay PIPELINE --archive DIR "
-        "--from … --to …. 3. Keep records longer than a worker may be down: increase the topic's retention.ms"
-    )
-
-
-def _span(gap: Gap, newest_ms: int | None) -> str:
-    # The record's timestamp can be the broker's (LogAppendTime): it says when an event was published, not its event time.
-    since = "the last processed event" if newest_ms is None else f"event time {readable_utc(newest_ms)}"
-    until = (
-        "the first remaining record"
-        if gap.first_ms is None
-        else f"the records published at {readable_utc(gap.first_ms)}"
-    )
-    return f"{gap.topic}[{gap.partition}] from about {since} to {until}"

@@ -14,8 +14,8 @@ from fluvial.records import Column
 from fluvial.replay.recompute import ALL_PARTITIONS
 from fluvial.settings import Settings
 from fluvial.stream_apps.encoding import TopicEncoders
+from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
-from fluvial.stream_apps.worker import publish_output
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.publisher import Publisher

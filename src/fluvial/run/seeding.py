@@ -19,9 +19,9 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of, seed_name
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.worker import publish_output
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.deployment import Rebuild

@@ -10,7 +10,8 @@ from faust.types import TP
 
 from fluvial.errors import PublishError
 from fluvial.stream_apps.catch_up import CatchUpReader
-from fluvial.stream_apps.worker import LONG_PAUSE_SECONDS, Worker
+from fluvial.stream_apps.checkpoint_writer import LONG_PAUSE_SECONDS, CheckpointWriter
+from fluvial.stream_apps.worker import Worker
 
 
 def partition(megabytes: int, new_records: int) -> Any:
@@ -37,7 +38,7 @@ async def test_partitions_are_handed_over_without_a_checkpoint(
     held.unfinished.copy().pop().add_done_callback(held.unfinished.discard)
     worker: Any = SimpleNamespace(
         _states={tp: held},
-        _checkpoint=checkpoint,
+        _checkpoints=SimpleNamespace(write=checkpoint),
         _catch_up=CatchUpReader(None, None, None),
         app=SimpleNamespace(drain_seconds=0.1),
     )
@@ -56,7 +57,7 @@ async def test_waiting_for_the_last_batches_leaves_less_time_for_checkpoints(cap
     last_batch.add_done_callback(state.unfinished.discard)
     worker: Any = SimpleNamespace(
         _states={tp: state},
-        _checkpoint=lambda state: asyncio.sleep(drain_seconds / 2),
+        _checkpoints=SimpleNamespace(write=lambda state: asyncio.sleep(drain_seconds / 2)),
         _catch_up=CatchUpReader(None, None, None),
         app=SimpleNamespace(drain_seconds=drain_seconds),
     )
@@ -70,19 +71,19 @@ async def test_large_state_is_only_written_if_that_saves_time(megabytes: int, ne
     worker: Any = SimpleNamespace(
         _catch_up=CatchUpReader(None, None, None),
         _states=states,
-        _checkpoint=AsyncMock(),
+        _checkpoints=AsyncMock(),
         app=SimpleNamespace(drain_seconds=60),
     )
     await Worker._on_revoked(worker, frozenset(states))
-    assert worker._checkpoint.await_count == expected
+    assert worker._checkpoints.write.await_count == expected
 
 
 async def test_busy_partition_gets_a_checkpoint_during_a_long_pause() -> None:
     quiet, busy = partition(1000, 1000), partition(1000, 10**7)
     clients = SimpleNamespace(clock=lambda: LONG_PAUSE_SECONDS)
-    worker: Any = SimpleNamespace(
-        _states={0: quiet, 1: busy}, _clients=clients, _paused_at=0, _not_before=3600, _checkpoint_each=AsyncMock()
+    writer: Any = SimpleNamespace(
+        states=lambda: [quiet, busy], clients=clients, _paused_at=0, _not_before=3600, write_each=AsyncMock()
     )
-    await Worker._checkpoint_all(worker)
-    await Worker._checkpoint_all(worker)
-    worker._checkpoint_each.assert_awaited_once_with([busy])
+    await CheckpointWriter.write_if_due(writer)
+    await CheckpointWriter.write_if_due(writer)
+    writer.write_each.assert_awaited_once_with([busy])

@@ -9,7 +9,7 @@ from fluvial.columns import spans_from_strings
 from fluvial.errors import PublishError, TransportError
 from fluvial.producers.gateway.ingest import BatchRejectedError
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.worker import publisher_of
+from fluvial.stream_apps.publishing import publisher_of
 from fluvial.transport.publisher import Publisher
 from fluvial.web.keys import ANONYMOUS
 from support.gateway_ingest import READINGS, ingest_service, reading

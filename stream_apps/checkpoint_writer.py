@@ -1,0 +1,142 @@
+"""Decides when a worker writes the checkpoints of its partitions, and writes them in the background."""
+
+import asyncio
+import logging
+import time
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any, TypeVar
+
+from faust.types import TP
+
+from fluvial.errors import FluvialError
+from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId
+from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.worker_metrics import WorkerMetrics
+from fluvial.transport.app import BatchApp
+from fluvial.transport.clients import Clients
+from fluvial.transport.publisher import Publisher
+
+log = logging.getLogger(__name__)
+_T = TypeVar("_T")
+
+# Below this size, checkpoints are cheap: every revoked partition gets one.
+LARGE_STATE_BYTES = 256 << 20
+# Writing this much of a checkpoint takes about as long as processing a record again.
+BYTES_PER_RECORD = 1_000
+# The share of CPU time that checkpoints may take; if they would take more, they are written less often.
+CHECKPOINT_SHARE = 0.05
+# After this time, partitions that would be slow to recover get a checkpoint regardless of that share.
+LONG_PAUSE_SECONDS = 60.0
+
+
+@dataclass(slots=True)
+class CheckpointWriter:
+    """The checkpoints of one worker.
+
+    Attributes:
+        states: returns the assigned partitions.
+        partitions: the number of partitions of each topic.
+        publisher: returns the publisher for checkpoints.
+    """
+
+    app: BatchApp
+    store: CheckpointStore
+    generation: int
+    states: Callable[[], Collection[PartitionState]]
+    partitions: Mapping[str, int]
+    publisher: Callable[[], Awaitable[Publisher]]
+    metrics: WorkerMetrics
+    clients: Clients
+    _cost: float = 0.0
+    _not_before: float = 0.0
+    _paused_at: float = 0.0
+
+    def id_of(self, tp: TP) -> StateId:
+        """Return the id of a partition's checkpoints."""
+        return StateId(tp.topic, tp.partition, self.generation)
+
+    async def write_if_due(self) -> None:
+        """Write checkpoints, unless they would take too much of the CPU time. A failure is only logged."""
+        now = self.clients.clock()
+        try:
+            if now >= self._not_before:
+                self._cost = 0.0
+                await self.write_each(self.states())
+                self._not_before = self.clients.clock() + self._cost / CHECKPOINT_SHARE
+            elif now >= self._paused_at + LONG_PAUSE_SECONDS:
+                await self.write_each(worth_a_checkpoint(self.states()))
+            else:
+                return
+        except FluvialError as e:
+            # A checkpoint is a cache: without a new one, recovery only takes longer.
+            log.warning("cannot write a checkpoint: %s", e)
+        self._paused_at = self.clients.clock()
+
+    async def write_each(self, states: Iterable[PartitionState]) -> None:
+        """Write checkpoints one after the other, because each copies its state."""
+        for state in list(states):
+            if state in self.states():  # unless it has moved to another worker meanwhile
+                await self.write(state)
+
+    async def write(self, state: PartitionState) -> None:
+        """Write the checkpoint of a partition that has advanced, once Kafka has acknowledged the output that it covers.
+
+        Raises:
+            FluvialError: Kafka does not acknowledge the checkpoint.
+        """
+        async with state.checkpointing:
+            has_changed = state.stage.next_offset != state.checkpointed or state.has_new_repairs
+            if not has_changed and not state.stage.is_catching_up:
+                return
+            buffer, cost = await asyncio.to_thread(self._timed, state.stage.snapshot_buffer)
+            async with state.lock:
+                if state.broken:
+                    return
+                state.has_new_repairs = False
+                covers, since = state.stage.next_offset, time.perf_counter()
+                snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
+                snapshot["topic_id"] = state.topic_id
+                snapshot["partitions"] = self.partitions[state.stage.plan.topic]
+                snapshot[NEWEST_MS] = state.stage.newest_ms
+                stalled = time.perf_counter() - since
+                covered = set(state.unfinished)
+            if covered:
+                await asyncio.wait(covered)
+            if self.app.failure is not None:
+                return
+            place = self.id_of(TP(state.stage.plan.topic, state.stage.partition))
+            try:
+                written = await self.store.write(await self.publisher(), place, covers, snapshot)
+            except FluvialError:
+                self.metrics.checkpoint_failed(place.topic)
+                raise
+            state.checkpointed = covers
+            self.metrics.checkpoint(state.stage, covers, written.bytes, stalled)
+            self._cost += cost + more + written.cpu_seconds
+            log.debug(
+                "%s: checkpoint at %d: %d of %d blocks, %d bytes, stalled %.0f ms",
+                place,
+                covers,
+                written.changed,
+                written.blocks,
+                written.bytes,
+                1000 * stalled,
+            )
+
+    def _timed(self, call: Callable[..., _T], *args: Any) -> tuple[_T, float]:
+        """Return the result of ``call`` and its CPU seconds."""
+        before = self.clients.cpu_clock()
+        return call(*args), self.clients.cpu_clock() - before
+
+
+def worth_a_checkpoint(states: Collection[PartitionState]) -> list[PartitionState]:
+    """Leave out large states whose records since the last checkpoint are quicker to repeat than to store."""
+    sizes = [state.stage.state_bytes() for state in states]
+    if sum(sizes) < LARGE_STATE_BYTES:
+        return list(states)
+    return [
+        state
+        for state, size in zip(states, sizes, strict=True)
+        if (state.stage.next_offset - state.checkpointed) * BYTES_PER_RECORD >= size
+    ]

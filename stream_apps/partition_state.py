@@ -1,0 +1,40 @@
+"""What a worker keeps of each assigned partition."""
+
+import asyncio
+from collections.abc import Coroutine
+from dataclasses import dataclass, field
+from typing import Any
+
+from fluvial.stream_apps.stage import PartitionStage
+
+
+@dataclass(slots=True, eq=False)
+class PartitionState:
+    """The stage of an assigned partition: running tasks, unacknowledged output, and the offset of its last checkpoint."""
+
+    stage: PartitionStage
+    topic_id: str
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    working: set[asyncio.Task[None]] = field(default_factory=set)
+    unfinished: set[asyncio.Task[None]] = field(default_factory=set)
+    checkpointing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    checkpointed: int = -1
+    # When overdue rows were last looked for.
+    searched_at: float = 0.0
+    # The state is ahead of the published output: it must not be checkpointed.
+    broken: bool = False
+    has_new_repairs: bool = False
+
+
+def start_task(work: Coroutine[Any, Any, None], running: set[asyncio.Task[None]]) -> asyncio.Task[None]:
+    """Start a task, which is in ``running`` until it ends."""
+    task = asyncio.create_task(work)
+    running.add(task)
+    task.add_done_callback(running.discard)
+    return task
+
+
+async def wait_for_tasks(state: PartitionState) -> None:
+    """Return when nothing is being processed or published for a partition."""
+    while state.working or state.unfinished:
+        await asyncio.wait({*state.working, *state.unfinished})

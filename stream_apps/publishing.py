@@ -1,0 +1,37 @@
+"""Publish the encoded output of stages."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords
+from fluvial.traces import TraceSpan
+from fluvial.transport.app import BatchApp
+from fluvial.transport.publisher import Delivery, Publisher, publish_traced
+
+
+async def publish_output(
+    output: list[EncodedColumns | EncodedRecords], publisher: Publisher, span: TraceSpan | None = None
+) -> list[Delivery]:
+    """Publish records; the returned deliveries complete when Kafka has acknowledged them. ``span`` goes into a header."""
+    deliveries = []
+    for part in output:
+        if isinstance(part, EncodedColumns):
+            deliveries += await publish_traced(publisher, part.topic, part.keys, part.values, span)
+        else:
+            deliveries.append(await publisher.publish_records(part.topic, part.records))
+    return deliveries
+
+
+@asynccontextmanager
+async def publisher_of(app: BatchApp, publisher: Publisher) -> AsyncIterator[Publisher]:
+    """Run a publisher until the app ends. After a failure, unacknowledged records are dropped: the next start repeats them."""
+    async with publisher:
+        yield publisher
+        if app.failure is not None:
+            await publisher.flush_or_abandon(0)
+
+
+async def wait_for_deliveries(deliveries: Sequence[Delivery]) -> None:
+    """Return when Kafka has acknowledged all records; raise `PublishError` if it has not."""
+    for delivery in deliveries:
+        await delivery
