@@ -164,6 +164,11 @@ def sink(bench: Bench) -> Result:
     return _measured_call(bench, "sink", "sink", "measure_sink", bench.cassandra().model_dump_json())
 
 
+def sink_live(bench: Bench) -> Result:
+    """The same with one row per Cassandra partition, as in live traffic."""
+    return _measured_call(bench, "sink-live", "sink", "measure_live_sink", bench.cassandra().model_dump_json())
+
+
 def sink_per_row(bench: Bench) -> Result:
     """The driver's execute_concurrent, one statement per row, into the same node."""
     return _measured_call(bench, "sink-per-row", "sink", "measure_per_row", bench.cassandra().model_dump_json())
@@ -277,6 +282,7 @@ PARTS: Mapping[str, Case] = {
     "gateway-mqtt": Case(gateway_mqtt, "gateway"),
     "gateway-baseline": Case(gateway_baseline, "gateway"),
     "sink": Case(sink, "sink"),
+    "sink-live": Case(sink_live, "sink"),
     "sink-per-row": Case(sink_per_row, "sink"),
     "query": Case(query, "query"),
     "query-numeric": Case(query_numeric, "query"),

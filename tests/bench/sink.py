@@ -24,15 +24,19 @@ from fluvial.avro.schema import StaticSchemas
 from fluvial.cassandra import connected
 from fluvial.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.declare.graph import Catalog
+from fluvial.engine.hashing import one_buffer
 from fluvial.provision.tables import migrations_in, statements
 from fluvial.records import Column, RecordColumns, Spans
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import LANES, Sink, SinkTopic
 from fluvial.sinks.rows import result_timestamps, row_batches, time_buckets
 from fluvial.sinks.tables import prepare_insert, result_target
+from fluvial.sinks.waiting_batches import read_records, slices_by_key
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.erased import select_records
+from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.publisher import Publisher
 
 KEYSPACE = "fluvial_bench"
@@ -101,29 +105,37 @@ def minute_rows(first: int, n: int, keys: int, partition: int = 0, partitions: i
     }
 
 
-def fetched(rows: int, keys: int, begin: int = 0) -> list[RecordColumns]:
-    """Return rows as fetched Avro records, `FETCHED` of one partition at a time, from row ``begin`` of each."""
-    schema = Catalog((DECLARATION,)).schema_of(SENSOR_MINUTE.result_topic)
-    encoder = Encoder(schema, SCHEMA_ID)
-    found = []
-    share = rows // PARTITIONS
-    for first in range(begin, begin + share, FETCHED):
-        for partition in range(PARTITIONS):
-            n = min(FETCHED, begin + share - first)
-            values = encoder.encode(minute_rows(first, n, keys, partition, PARTITIONS))
-            zeros = np.zeros(n, np.int64)
-            offsets = np.arange(first, first + n)
-            topic = SENSOR_MINUTE.result_topic
-            found.append(RecordColumns(topic, partition, offsets, zeros, values, values, zeros, first + n))
-    return found
+def fetches(keys: int, minutes: range) -> list[list[FetchedBatch]]:
+    """Return the fetches of each partition. Each has one minute of its sensors: one row per Cassandra partition."""
+    encoder = Encoder(Catalog((DECLARATION,)).schema_of(SENSOR_MINUTE.result_topic), SCHEMA_ID)
+    topic, share = SENSOR_MINUTE.result_topic, keys // PARTITIONS
+
+    def fetch(partition: int, first: int) -> FetchedBatch:
+        columns = minute_rows(first, share, keys, partition, PARTITIONS)
+        key, value = one_buffer([columns["sensor_id"], encoder.encode(columns)])
+        offsets, no_headers = np.arange(first, first + share), np.full(share, -1)
+        records = RecordColumns(topic, partition, offsets, offsets, key, value, no_headers, first + share)
+        return FetchedBatch(topic, partition, first, first + share, len(value.buffer), lambda: records)
+
+    return [[fetch(partition, minute * share) for minute in minutes] for partition in range(PARTITIONS)]
 
 
-def measure_sink(settings: CassandraSettings, rows: int = 480_000, keys: int = 1_000) -> Measured:
+def measure_sink(settings: CassandraSettings) -> Measured:
+    """Measure the sink in a backlog: 30 fetches of each partition wait, and are written together."""
+    return _measure_writes(settings, "sink", keys=16_000, minutes=30)
+
+
+def measure_live_sink(settings: CassandraSettings) -> Measured:
+    """Measure the sink without a backlog: each fetch is written at once."""
+    return _measure_writes(settings, "sink-live", keys=120_000, minutes=1)
+
+
+def _measure_writes(settings: CassandraSettings, name: str, keys: int, minutes: int) -> Measured:
     """Measure the sink without Kafka: Avro records → columns → packed batches → Cassandra's acknowledgement.
 
     As many other rows are written first, as a warm-up for the JVM's compilers: until then, a row takes twice the time.
     """
-    records, before = fetched(rows, keys), fetched(rows, keys, begin=rows // PARTITIONS)
+    warm_up, measured = fetches(keys, range(minutes)), fetches(keys, range(minutes, 2 * minutes))
     decoder = Decoder(
         Catalog((DECLARATION,)).schema_of(SENSOR_MINUTE.result_topic),
         StaticSchemas({SCHEMA_ID: Catalog((DECLARATION,)).schema_of(SENSOR_MINUTE.result_topic)}),
@@ -149,18 +161,20 @@ def measure_sink(settings: CassandraSettings, rows: int = 480_000, keys: int = 1
 
         lanes = asyncio.Semaphore(LANES)
 
-        async def one(r: RecordColumns) -> None:
+        async def write(batches: list[FetchedBatch]) -> None:
             async with lanes:
-                await writer.write(await asyncio.to_thread(prepare, r))
+                records = await asyncio.to_thread(read_records, batches)
+                for rows in slices_by_key(records):
+                    await writer.write(await asyncio.to_thread(prepare, select_records(records, rows)))
 
-        await asyncio.gather(*(one(r) for r in before))
+        await asyncio.gather(*map(write, warm_up))
         started, cpu = time.perf_counter(), time.process_time()
-        await asyncio.gather(*(one(r) for r in records))
+        await asyncio.gather(*map(write, measured))
         return time.perf_counter() - started, time.process_time() - cpu
 
     with empty_table(settings) as session:
         seconds, cpu_seconds = asyncio.run(run(session))
-    return Measured("sink", rows, seconds, cpu_seconds, _peak_mb())
+    return Measured(name, keys * minutes, seconds, cpu_seconds, _peak_mb())
 
 
 def publish_rows(kafka: KafkaSettings, topic: str, rows: int, keys: int) -> None:
@@ -256,4 +270,5 @@ if __name__ == "__main__":
     found = load_settings()
     print(measure_sink_app(found.kafka, found.cassandra))
     print(measure_sink(found.cassandra))
+    print(measure_live_sink(found.cassandra))
     print(measure_per_row(found.cassandra))
