@@ -52,8 +52,7 @@ def test_backlog_publishes_final_rows_and_at_its_end_the_open_windows(restart):
     assert not any("holds_rows" in counts for counts in stage.ledger().values())
 
 
-@pytest.mark.parametrize("window", sorted(WINDOWS.keys() - {"session", "latest"}))
-@given(data=st.data())
+@given(window=st.sampled_from(sorted(WINDOWS.keys() - {"session", "latest"})), data=st.data())
 def test_holding_rows_changes_no_final_row_and_loses_no_early_one(window, data):
     declared = pipelines(WINDOWS[window]) | pipelines_with_named_aggregates(WINDOWS[window])
     log = data.draw(logs(declared.filter(lambda pipeline: pipeline.early_ms)))
