@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from fluvial.settings import KafkaSettings, RegistrySettings, Settings
+from support.servers import absent_cassandra
 from support.trials.devices import DeviceTrial
 from support.trials.report import SEED
 
@@ -19,7 +20,8 @@ pytestmark = [
 def test_acknowledged_events_are_in_the_log_and_counted_once(
     kafka: KafkaSettings, registry: RegistrySettings, tmp_path: Path
 ) -> None:
-    settings = Settings(kafka=kafka, registry=registry)
-    outcome = DeviceTrial(SEED, settings, tmp_path, events=10_000, devices=2, kills=1, cuts=4).run()
+    with absent_cassandra() as cassandra:
+        settings = Settings(kafka=kafka, registry=registry, cassandra=cassandra)
+        outcome = DeviceTrial(SEED, settings, tmp_path, events=10_000, devices=2, kills=1, cuts=4).run()
     assert outcome.violations == []
     assert len(outcome.faults) == 6

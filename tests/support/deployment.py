@@ -39,7 +39,7 @@ from fluvial.transport.messages import read_to_end
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.commands import variables
 from support.fake_registry import FakeRegistry, fake_registry
-from support.servers import drop_keyspace, unique_keyspace
+from support.servers import absent_cassandra, drop_keyspace, unique_keyspace
 from support.waiting import rest
 
 MINUTE = 60_000
@@ -217,9 +217,9 @@ def isolated_pipeline(kafka: KafkaSettings, folder: Path) -> Iterator[Deployment
     """Deploy a pipeline with topics of one partition, for tests without Cassandra."""
     name = unique_keyspace("aside")
     worker, catalog = declare([_minute_of(name)], folder)
-    with fake_registry() as registry:
+    with fake_registry() as registry, absent_cassandra() as cassandra:
         settings = configured(
-            Settings(kafka=kafka),
+            Settings(kafka=kafka, cassandra=cassandra),
             kafka={"partitions": 1},
             registry={"url": registry.url},
             worker={"group": name, **worker},

@@ -8,6 +8,7 @@ FLUVIAL_TEST_CLUSTER_DIR is the directory of a running cluster (`fluvial up`) to
 
 import os
 import shutil
+import socket
 import tempfile
 import uuid
 from collections.abc import Iterator
@@ -190,6 +191,16 @@ def cluster_settings(
     from fluvial.settings import Settings
 
     return Settings(kafka=kafka, registry=registry, cassandra=cassandra)
+
+
+@contextmanager
+def absent_cassandra() -> Iterator["CassandraSettings"]:
+    """Yield settings whose port refuses connections. Workers would otherwise try whatever has Cassandra's default port."""
+    from fluvial.settings import CassandraSettings
+
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        yield CassandraSettings(port=unused.getsockname()[1])
 
 
 @contextmanager
