@@ -17,6 +17,7 @@ from confluent_kafka.admin import AdminClient
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
+from fluvial.cassandra import connected
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.settings import Settings
 from fluvial.transport.admin import partition_counts
@@ -223,6 +224,7 @@ def test_alerts_reach_table_and_webhook_despite_failures(cluster_settings: Setti
         assert checked[2]["left_out"]
         check_webhook_deliveries(d, table)
         check_alerts_after_late_readings(d)
+        check_alerts_after_a_manual_change(d)
 
 
 def check_alerts_after_late_readings(d: Deployment) -> None:
@@ -235,6 +237,21 @@ def check_alerts_after_late_readings(d: Deployment) -> None:
     current = by_minute(d, d.alerts(), "hot", "jump")
     assert (f"{d.name}-hot", "device-02,temperature", 6, "withdrawn") in current
     assert (f"{d.name}-jump", "device-03,temperature", 4, "resolved") in current
+
+
+def check_alerts_after_a_manual_change(d: Deployment) -> None:
+    """`alerts check --correct` lets the workers withdraw an alert whose row was deleted by hand."""
+    alert, check = (f"{d.name}-hot", "device-04,temperature", 6), ("alerts", "check", "--from", "2023-11-01")
+    with connected(d.settings.cassandra, "write", keyspace=d.name) as session:
+        session.execute(
+            f"DELETE FROM {d.name} WHERE sensor_id = 'device-04' AND metric = 'temperature' AND day = '2023-11-14' "
+            f"AND window_start >= {BASE + 5 * MINUTE} AND window_start < {BASE + 9 * MINUTE}"
+        )
+    assert "device-04" in d.run(*check, code=1)
+    d.run(*check, "--correct")
+    d.run("run", "--until-caught-up")
+    d.run(*check)
+    assert (*alert, "withdrawn") in by_minute(d, d.alerts(), "hot")
 
 
 def alerts_after_killed_worker(d: Deployment) -> list[dict[str, Any]]:
