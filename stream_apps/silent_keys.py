@@ -9,7 +9,6 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fluvial.declare.durations import HOUR_MS
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.plans import TopicPlan
 from fluvial.engine.layout import FOREVER, NO_TIME
@@ -19,8 +18,6 @@ from fluvial.stream_apps.operators.protocol import Follower
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import TICK_HEADER
 
-# A tick applies to all pipelines of the topic, so it would make the rest of a longer window late in the shorter ones too.
-LONGEST_WINDOW_MS = HOUR_MS
 # If the partition's time is further behind the timestamps of its records, they are history, and a pause in them means nothing.
 LIVE_MS = 60_000
 
@@ -28,9 +25,8 @@ LIVE_MS = 60_000
 def is_closed_by_ticks(plan: TopicPlan, pipeline: Pipeline) -> bool:
     """Return whether workers close the windows of a pipeline's silent keys."""
     has_readers = pipeline.name in plan.forwards or has_row_rules(plan, pipeline)
-    is_short = pipeline.window.has_history and pipeline.window.length_ms <= LONGEST_WINDOW_MS
     loses_late_events = any(p.time == "key" and p.window.has_history and not p.is_repaired for p in plan.pipelines)
-    return pipeline.time == "key" and has_readers and is_short and not loses_late_events
+    return pipeline.time == "key" and has_readers and pipeline.window.has_history and not loses_late_events
 
 
 def closing_ticks(

@@ -58,6 +58,15 @@ def test_alarming_last_reading_raises_its_alert_within_minutes():
     assert live.ticks == [(180, b"s", 120)]
 
 
+def test_alert_on_a_day_of_a_failed_device_is_raised_minutes_after_its_end():
+    live = Live(replace(HOT, pipeline="site_day"))
+    live.send(0, value=99.0)
+
+    live.wait_until(86_400 + 600)
+
+    assert live.alerts == [(86_400 + 120, "firing")]
+
+
 def test_buffer_of_a_device_that_was_offline_is_late_only_in_the_window_that_was_closed():
     live = Live(HOT)
     live.send(0)
@@ -124,12 +133,11 @@ def test_history_without_a_ticker_gets_no_ticks():
     [
         (),
         (replace(HOT, where=(("sensor_id", "other-*"),)),),
-        (replace(HOT, pipeline="site_day"),),
         (AlertRule("silent", "sensor_minute", Silence(HOUR_MS)),),
     ],
-    ids=["no rule", "other keys", "long windows", "silence"],
+    ids=["no rule", "other keys", "silence"],
 )
-def test_no_ticks_unless_something_waits_for_a_short_window(rules):
+def test_no_ticks_unless_something_waits_for_a_window(rules):
     live = Live(*rules)
     live.send(0)
     for live.now in (600, 90_000):
