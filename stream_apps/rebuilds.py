@@ -70,6 +70,11 @@ class StageRebuilds:
         rebuild = self._rereading.get(operator)
         return rebuild.first_offsets[self._partition] if rebuild else 0
 
+    def is_rereading(self, operator: str, offset: int) -> bool:
+        """Return whether an operator at this offset has yet to read records that its former generation had."""
+        rebuild = self._rereading.get(operator)
+        return rebuild is not None and offset < rebuild.end_offsets[self._partition]
+
     def current_components(self, snapshot: Mapping[str, Any]) -> dict[str, Any]:
         """Return the states in a checkpoint, except those that a rebuild has replaced.
 
@@ -103,9 +108,9 @@ class StageRebuilds:
 
     def skip_old_events(self, operator: str, batch: StageBatch) -> StageBatch:
         """Mark what a rebuild must not read again as filtered: erased records, and events before its horizon."""
-        rebuild = self._rereading.get(operator)
-        if rebuild is None or not len(batch) or batch.offset[0] >= rebuild.end_offsets[self._partition]:
+        if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
             return batch
+        rebuild = self._rereading[operator]
         is_skipped = np.isin(batch.offset, self._erased)
         if rebuild.horizon is not None:
             is_skipped |= batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before

@@ -1,7 +1,8 @@
-"""The task of a worker that repairs its partitions in the background, one job at a time."""
+"""The task of a worker that repairs its partitions in the background."""
 
 import asyncio
 import logging
+from collections import defaultdict
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
@@ -14,14 +15,17 @@ from fluvial.records import RecordColumns, before_offset
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.recompute import Recomputation, Surroundings
 from fluvial.stream_apps.repair.slices import Offsets, Read
-from fluvial.stream_apps.repair.state import Job, RepairState, Settlement
+from fluvial.stream_apps.repair.state import Job, Settlement
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.timestamps import readable_utc
 
 log = logging.getLogger(__name__)
 
-# Late events are collected between two rounds, for about as long as the last one took.
-LEAST_PAUSE_SECONDS, MOST_PAUSE_SECONDS = 1.0, 10.0
+POLL_SECONDS = 1.0
+# Late events are collected between two rounds of a pipeline, for about as long as the last one took.
+MOST_PAUSE_SECONDS = 10.0
+# Each may take `recompute.MOST_STATE_BYTES`.
+MOST_JOBS = 3
 RETRY_SECONDS = 10.0
 # While live processing has a backlog, repairs get this share of the time.
 BUSY_SHARE = 0.1
@@ -34,7 +38,7 @@ class LogBatch(Protocol):
 
 
 class RepairLog(Protocol):
-    """Where repairs read. Its methods raise a `FluvialError` if a server does not answer."""
+    """Where repairs read. Its methods may run concurrently, and raise a `FluvialError` if a server does not answer."""
 
     async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
         """Return the current ones."""
@@ -79,15 +83,22 @@ class RepairHost:
 
 
 class RepairService:
-    """An async context manager. ``jobs`` is the number of finished jobs."""
+    """An async context manager. ``jobs`` is the number of finished jobs.
+
+    Each pipeline does one job at a time. The jobs of different pipelines take turns at one thread, batch by batch, so that an
+    expensive one does not hold up the others.
+    """
 
     def __init__(self, host: RepairHost, source: RepairLog) -> None:
         self.jobs = 0
         self._host = host
         self._source = source
-        self._one_job = asyncio.Lock()
+        self._job_slots = asyncio.Semaphore(MOST_JOBS)
+        self._pipeline_locks = defaultdict[str, asyncio.Lock](asyncio.Lock)
+        self._turn = asyncio.Lock()
+        # By pipeline: since when its job has worked without giving way.
+        self._working_since: dict[str, float] = {}
         self._task: asyncio.Task[None] | None = None
-        self._working_since = 0.0
 
     async def __aenter__(self) -> "RepairService":
         self._task = asyncio.create_task(self._run())
@@ -106,62 +117,69 @@ class RepairService:
             FluvialError: a server does not answer, or the archive is damaged.
         """
         while due := self._due():
-            for partition, repairs in due:
-                await self._repair(partition, repairs)
+            for name, partitions in due.items():
+                for partition in partitions:
+                    await self._repair(name, partition)
 
-    def _due(self) -> list[tuple[AssignedPartition, RepairState]]:
-        partitions = self._host.partitions()
-        return [(p, repairs) for p in partitions for repairs in p.stage.repairs.values() if repairs.due]
+    def _due(self) -> dict[str, list[AssignedPartition]]:
+        """Return the partitions with work, by pipeline."""
+        due = defaultdict(list)
+        for partition in self._host.partitions():
+            for name, repairs in partition.stage.repairs.items():
+                # Part of the late events would replace a correction of the former generation that has all of them.
+                if repairs.due and not partition.stage.rebuilds.is_rereading(name, repairs.next_offset):
+                    due[name].append(partition)
+        return due
 
     async def _run(self) -> None:
-        pause = LEAST_PAUSE_SECONDS
-        while True:
-            await asyncio.sleep(pause)
-            started = self._host.clock()
-            try:
-                failure = await self._round()
-            except Exception as e:  # noqa: BLE001 — after any other error, rows would stay wrong silently
-                await asyncio.shield(self._host.fail_stop(e))  # stopping the app cancels this task
-                return
-            pause = min(max(self._host.clock() - started, LEAST_PAUSE_SECONDS), MOST_PAUSE_SECONDS)
-            if failure is not None:
-                log.warning("late events wait for their repair: %s; retrying in %.0f s", failure, RETRY_SECONDS)
-                pause = RETRY_SECONDS
+        rounds: dict[str, asyncio.Task[None]] = {}
+        try:
+            async with asyncio.TaskGroup() as group:
+                while True:
+                    await asyncio.sleep(POLL_SECONDS)
+                    for name, partitions in self._due().items():
+                        if name not in rounds or rounds[name].done():
+                            rounds[name] = group.create_task(self._round(name, partitions))
+        except ExceptionGroup as errors:  # rows would stay wrong silently
+            await asyncio.shield(self._host.fail_stop(errors.exceptions[0]))  # stopping the app cancels this task
 
-    async def _round(self) -> FluvialError | None:
-        """Do one job of each pipeline and partition; return the last failure, which does not hold up the others."""
-        failure = None
-        for partition, repairs in self._due():
+    async def _round(self, name: str, partitions: Sequence[AssignedPartition]) -> None:
+        """Do one job of a pipeline in each partition, and pause. A failure does not hold up the other partitions."""
+        started, failure = self._host.clock(), None
+        for partition in partitions:
+            repairs = partition.stage.repairs[name]
             try:
-                await self._repair(partition, repairs)
+                await self._repair(name, partition)
                 if repairs.reads_rows and repairs.due:  # the first job has only found the keys of corrected rows
-                    await self._repair(partition, repairs)
+                    await self._repair(name, partition)
             except PublishError:
                 raise
             except FluvialError as e:
                 failure = e
-        return failure
+        if failure is not None:
+            log.warning("late events wait for their repair: %s; retrying in %.0f s", failure, RETRY_SECONDS)
+        await asyncio.sleep(RETRY_SECONDS if failure else min(self._host.clock() - started, MOST_PAUSE_SECONDS))
 
-    async def _repair(self, partition: AssignedPartition, repairs: RepairState) -> None:
-        async with self._one_job:
-            self._working_since = self._host.clock()
+    async def _repair(self, name: str, partition: AssignedPartition) -> None:
+        stage, repairs = partition.stage, partition.stage.repairs[name]
+        async with self._pipeline_locks[name], self._job_slots:
+            self._working_since[name] = self._host.clock()
             async with partition.lock:
                 job = await asyncio.to_thread(repairs.take_job)
             if job is None or not self._is_assigned(partition):
                 return
             # After the job was taken: a replay that starts later has all of its events.
             surroundings = await self._source.surroundings(job.pipeline, job.partition)
-            stage = partition.stage
             recomputation = Recomputation(job, stage, surroundings)
             requests = recomputation.requests()
-            while (request := await self._compute(next, requests, None)) is not None:
+            while (request := await self._compute(name, next, requests, None)) is not None:
                 if not isinstance(request, Read):
                     request.offset = await self._source.seek(stage.plan.topic, job.partition, request.timestamp_ms)
-                elif not await self._read(partition, request):
+                elif not await self._read(name, partition, request):
                     return
             encoder = self._host.encoder(stage)
             for correction in recomputation.corrections:
-                await self._host.publish(await self._compute(encoder.encode, correction))
+                await self._host.publish(await self._compute(name, encoder.encode, correction))
                 await self._host.publish(encoder.encode_alert_requests(correction, job.partition))
             failpoints.hit("worker.between-repair-and-settle")
             settlement = recomputation.settlement()
@@ -172,7 +190,7 @@ class RepairService:
             self.jobs += 1
             _report_unrepairable(job, settlement)
 
-    async def _read(self, partition: AssignedPartition, request: Read) -> bool:
+    async def _read(self, name: str, partition: AssignedPartition, request: Read) -> bool:
         """Carry out a request; return False if the partition was revoked meanwhile."""
         stage = partition.stage
 
@@ -184,17 +202,20 @@ class RepairService:
                 async for batch in batches:
                     if not self._is_assigned(partition):
                         return False
-                    if not await self._compute(consume, batch, offsets[1]):
+                    if not await self._compute(name, consume, batch, offsets[1]):
                         return True
         return True
 
-    async def _compute(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Call a function in a thread. Then let live processing have its share of the time, if it needs it."""
-        result = await asyncio.to_thread(function, *arguments)
-        if any(partition.stage.is_backlog for partition in self._host.partitions()):
-            worked = self._host.clock() - self._working_since
-            await asyncio.sleep(min(worked * (1 / BUSY_SHARE - 1), MOST_PAUSE_SECONDS))
-        self._working_since = self._host.clock()
+    async def _compute(self, name: str, function: Callable[..., Any], *arguments: Any) -> Any:
+        """Call a function in a thread, in a pipeline's turn. Then let live processing have its share, if it needs it."""
+        read_seconds = self._host.clock() - self._working_since[name]
+        async with self._turn:
+            started = self._host.clock()
+            result = await asyncio.to_thread(function, *arguments)
+            if any(partition.stage.is_backlog for partition in self._host.partitions()):
+                worked = read_seconds + self._host.clock() - started
+                await asyncio.sleep(min(worked * (1 / BUSY_SHARE - 1), MOST_PAUSE_SECONDS))
+        self._working_since[name] = self._host.clock()
         return result
 
     def _is_assigned(self, partition: AssignedPartition) -> bool:

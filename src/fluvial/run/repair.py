@@ -22,12 +22,14 @@ class DeferredLog:
         self._settings = settings
         self._catalog = catalog
         self._log: RepairLog | None = None
+        self._creating = asyncio.Lock()
         if settings.worker.archive:
             self._ensure_log()
 
     async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
         """See `RepairLog`. Each job begins with it."""
-        log = await asyncio.to_thread(self._ensure_log)
+        async with self._creating:
+            log = await asyncio.to_thread(self._ensure_log)
         return await log.surroundings(pipeline, partition)
 
     async def seek(self, topic: str, partition: int, timestamp_ms: int) -> int:

@@ -2,8 +2,9 @@
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Iterable
-from contextlib import AsyncExitStack
+from collections import defaultdict
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
 import numpy as np
@@ -38,7 +39,8 @@ class ServerLog:
         archive = settings.worker.archive
         self._archive = storage_at(object_url(archive) or local_path(archive).resolve()) if archive else None
         self._connections = AsyncExitStack()
-        self._topics: dict[str, TopicSource] = {}
+        self._idle_sources = defaultdict[str, list[TopicSource]](list)
+        self._looking_up = asyncio.Lock()
         self._session: Any = None
         self._first_offsets: dict[tuple[str, int], int] = {}
         self._topics_with_erasures: set[str] = set()
@@ -48,12 +50,14 @@ class ServerLog:
     async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
         """Return what can be read, what is erased, and what replays have written."""
         topic = pipeline.source
-        first, end = await (await self._topic(topic)).bounds(partition)
+        async with self._borrow_source(topic) as source:
+            first, end = await source.bounds(partition)
         self._first_offsets[topic, partition] = first
         archived = await asyncio.to_thread(self._archived, topic, partition) if first else []
         available = _joined([*((begin, min(after, first)) for begin, after in archived), (first, end)])
-        erased = await asyncio.to_thread(self._erased_for, pipeline)
-        replays = await asyncio.to_thread(self._replays, pipeline)
+        async with self._looking_up:
+            erased = await asyncio.to_thread(self._erased_for, pipeline)
+            replays = await asyncio.to_thread(self._replays, pipeline)
         return Surroundings(
             available,
             erased.get((topic, partition), np.zeros(0, np.int64)),
@@ -62,7 +66,8 @@ class ServerLog:
 
     async def seek(self, topic: str, partition: int, timestamp_ms: int) -> int:
         """Return the greatest offset before which all records are known to be older than a timestamp."""
-        extent = await (await self._topic(topic)).extent(timestamp_ms)
+        async with self._borrow_source(topic) as source:
+            extent = await source.extent(timestamp_ms)
         (first, end), since = extent.bounds[partition], extent.since[partition]
         if (offset := end if since is None else since[0]) > first:
             return offset
@@ -76,12 +81,15 @@ class ServerLog:
 
     async def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[LogBatch]:
         """Yield the records of a range: from the archive those that Kafka no longer has."""
-        (begin, end), first = offsets, self._first_offsets[topic, partition]
-        if begin < first and self._archive is not None:
+        begin, end = offsets
+        if self._archive is not None and begin < (first := self._first_offsets[topic, partition]):
             async for batch in ArchiveSource(self._archive, topic).read({partition: (begin, min(first, end))}):
                 yield batch
-        async for batch in (await self._topic(topic)).read({partition: (max(begin, first), end)}):
-            yield batch
+            begin = first
+        # This fails if retention has deleted some of them since the job began.
+        async with self._borrow_source(topic) as source:
+            async for batch in source.read({partition: (begin, end)}):
+                yield batch
 
     async def close(self) -> None:
         """Disconnect."""
@@ -89,11 +97,18 @@ class ServerLog:
         if self._session is not None:
             await asyncio.to_thread(close, self._session)
 
-    async def _topic(self, topic: str) -> TopicSource:
-        if topic not in self._topics:
+    @asynccontextmanager
+    async def _borrow_source(self, topic: str) -> AsyncIterator[TopicSource]:
+        """Yield a source that no other job is reading."""
+        if idle := self._idle_sources[topic]:
+            source = idle.pop()
+        else:
             source = TopicSource(self._settings.kafka, topic, fetch_bytes=FETCH_BYTES)
-            self._topics[topic] = await self._connections.enter_async_context(source)
-        return self._topics[topic]
+            await self._connections.enter_async_context(source)
+        try:
+            yield source
+        finally:
+            idle.append(source)
 
     def _archived(self, topic: str, partition: int) -> list[Offsets]:
         if self._archive is None or partition not in archived_partitions(self._archive, topic):

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
 
@@ -12,9 +12,11 @@ from fluvial import Count, Declaration, Pipeline, Tumbling
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
 from fluvial.errors import PublishError, TransportError
+from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.repair import service
 from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.service import RepairHost, RepairService
+from fluvial.transport.deployment import Deployment, Rebuild
 from fluvial.transport.messages import columns_of
 from support.repairs import SteppedWorker
 
@@ -32,9 +34,12 @@ class Host:
     is_revoked_while_reading: bool = False
     published: list[Any] = field(default_factory=list)
     errors: list[Exception] = field(default_factory=list)
+    pipelines: tuple[Pipeline, ...] = (HOURS,)
+    # The first read goes on for so many batches.
+    empty_batches: int = 0
 
     def __post_init__(self) -> None:
-        self.worker = SteppedWorker(Declaration(HOURS))
+        self.worker = SteppedWorker(Declaration(self.pipelines))
         sensor = {"sensor_id": "a", "site": "", "metric": "m", "value": 1.0}
         self.worker.send([sensor | {"event_time": minute * MINUTE_MS} for minute in (0, 70, 5)])
         (self.stage,) = (stage for stage in self.worker.stages.values() if stage.records)
@@ -59,6 +64,9 @@ class Host:
             raise TransportError("Kafka does not answer")
         if self.is_revoked_while_reading:
             self.partitions = []
+        batches, self.empty_batches = self.empty_batches, 0
+        for _ in range(batches):
+            yield SimpleNamespace(columns=lambda: columns_of(topic, partition, [], 0))
         yield SimpleNamespace(columns=lambda: columns_of(topic, partition, self.worker.log_of(self.stage), 3))
 
     async def close(self) -> None:
@@ -109,6 +117,23 @@ async def test_the_job_of_a_revoked_partition_is_left_to_its_next_owner(host: Ho
     host.is_revoked_while_reading = True
     await host.service.repair_all()
     assert (host.published, host.pending) == ([], 1)
+
+
+async def test_an_endless_repair_does_not_hold_up_another_pipeline(host: Host) -> None:
+    busy = Host(pipelines=(HOURS, replace(HOURS, table="others")), empty_batches=10**9)
+    await run_until(busy, lambda: busy.service.jobs)
+    assert sorted(repairs.pending for repairs in busy.stage.repairs.values()) == [0, 1]
+
+
+@pytest.mark.parametrize(("end_offset", "pending"), [(3, 0), (4, 1)])
+async def test_a_rebuild_repairs_nothing_before_it_has_read_the_former_late_events(
+    host: Host, end_offset: int, pending: int
+) -> None:
+    stage, count = host.stage, host.stage.partition + 1
+    rebuild = Rebuild("", 0, topic=stage.plan.topic, first_offsets=(0,) * count, end_offsets=(end_offset,) * count)
+    stage.rebuilds = StageRebuilds(stage.plan, stage.partition, Deployment(0, {"hours": rebuild}))
+    await host.service.repair_all()
+    assert host.pending == pending
 
 
 @pytest.mark.parametrize(("is_backlog", "share"), [(False, 1), (True, service.BUSY_SHARE)])
