@@ -212,11 +212,17 @@ class PartitionStage:
             (pipeline, self.repairs[pipeline.name].note_rows(rows) if pipeline.name in self.repairs else rows)
             for pipeline, rows in output.rows
         ]
+        output.rows.extend(self.unreplaced_rows().rows)
         return output
+
+    def unreplaced_rows(self) -> StageOutput:
+        """Return the final rows that have waited for a repair in vain (R94). They count as published from now on."""
+        taken = ((self.aggregations[name].pipeline, r.take_unreplaced_rows()) for name, r in self.repairs.items())
+        return StageOutput(rows=[(pipeline, rows) for pipeline, rows in taken if rows is not None])
 
     def overdue_rows(self, now: float) -> StageOutput:
         """Return early rows with the events that have waited too long for one (R37). ``now`` is a monotonic time in seconds."""
-        output = StageOutput()
+        output = self.unreplaced_rows()
         for _, windows in self._live_windows():
             if (columns := windows.aggregation.overdue_rows(now)) is not None:
                 output.rows.append((windows.aggregation.pipeline, windows.without_outdated(columns)))

@@ -22,6 +22,7 @@ from fluvial.stream_apps.repair.reach import Reach, SeenEvents, find_reach, has_
 from fluvial.stream_apps.repair.slices import Offsets, Read, Requests, Seek, SliceReader
 from fluvial.stream_apps.repair.state import Job, Settlement
 from fluvial.stream_apps.repair.versions import Versions, upstream_keys
+from fluvial.stream_apps.repair.withheld import row_codes
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.validation import take_batch
 
@@ -96,7 +97,13 @@ class Recomputation:
 
     def settlement(self) -> Settlement:
         """Return what has become of the job's entries."""
-        return Settlement(np.concatenate(self._remaining), np.concatenate(self._unrepairable), self._is_too_large)
+        codes = [row_codes(self._pipeline.key, rows) for c in self.corrections for rows in (c.rows, c.deleted)]
+        return Settlement(
+            remaining=np.concatenate(self._remaining),
+            unrepairable=np.concatenate(self._unrepairable),
+            replaced=np.concatenate([np.zeros(0, np.int64), *codes]),
+            is_too_large=self._is_too_large,
+        )
 
     def _find_keys_of_rows(self) -> Requests:
         """Replace the entries of corrected upstream rows by those of the keys that any version of them has had."""

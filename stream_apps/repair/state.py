@@ -20,6 +20,7 @@ from fluvial.stream_apps.repair.missed import partly_late
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, find, hash_keys
 from fluvial.stream_apps.repair.reach import has_long_memory, ordered_sums
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction
+from fluvial.stream_apps.repair.withheld import WithheldRows
 
 # The most entries of one job. There are fewer if their windows need too much memory.
 MOST_ENTRIES_PER_JOB = 50_000
@@ -59,11 +60,13 @@ class Settlement:
     Attributes:
         remaining: the entries that replace them. Their events are still pending.
         unrepairable: the entries whose rows stay as they are.
+        replaced: the `withheld.row_codes` of the rows that were corrected or deleted.
         is_too_large: the windows did not fit into memory together, and nothing was done.
     """
 
     remaining: Table
     unrepairable: Table
+    replaced: I64
     is_too_large: bool = False
 
 
@@ -81,6 +84,7 @@ class RepairState:
         self._added: list[Table] = []
         self._added_count = 0
         self._has_waiting_entries = False
+        self._withheld = WithheldRows(self._pipeline.key)
         # The number of known keys before each batch that brought new ones, and its first offset.
         self._births: list[tuple[int, int]] = []
         self._key_count = 0
@@ -118,7 +122,7 @@ class RepairState:
             self._add(entries)
 
     def note_rows(self, columns: dict[str, Column]) -> dict[str, Column]:
-        """Make the entries due whose keys have new live rows. Return these without the early rows that a repair replaces."""
+        """Make the entries due whose keys have new live rows. Return these without the rows that a repair replaces."""
         if not self._has_waiting_entries and not len(self._taken):
             return columns
         keys = hash_keys(key_spans(columns, self._pipeline.key))
@@ -137,8 +141,19 @@ class RepairState:
             probed, row = np.flatnonzero(row >= 0), final[newest[row[row >= 0]]]
             self._entries["probe_end"][probed] = end[row]
             self._entries["probe_sum"][probed] = ordered_sums(self._pipeline, columns)[row].view(np.int64)
-        published = np.flatnonzero(~is_outdated | (is_final == 1))
-        return columns if len(published) == len(keys) else {name: take(c, published) for name, c in columns.items()}
+        if not is_outdated.any():
+            return columns
+        if len(withheld := np.flatnonzero(is_outdated & (is_final == 1))):
+            self._withheld.add({name: take(column, withheld) for name, column in columns.items()})
+        return {name: take(column, np.flatnonzero(~is_outdated)) for name, column in columns.items()}
+
+    def take_unreplaced_rows(self) -> dict[str, Column] | None:
+        """Return the final rows that `note_rows` has left out, if repairs have ended without replacing them. Publish them."""
+        if not len(self._withheld):
+            return None
+        self._merge()
+        due = self._entries[self._is_due(self._entries)]
+        return self._withheld.take_except(np.concatenate([due["key"], self._taken["key"]]))
 
     def _corrected_rows(self, batch: StageBatch) -> Table:
         rows, events = np.flatnonzero(is_correction(batch, self._aggregation.generation)), batch.events
@@ -171,13 +186,18 @@ class RepairState:
         return self._added_count + len(self._taken) + (int(self._is_due(entries).sum()) if len(entries) else 0)
 
     @property
+    def next_offset(self) -> int:
+        """The offset before which a job would include all events."""
+        return self._index.end
+
+    @property
     def counts(self) -> dict[str, int]:
         """The ledger's part, without what is 0: late events and corrections by their outcome, and the entries that are `due`."""
         counts = {
             "repaired": self.repaired,
             "repair_pending": self.pending,
             "unrepairable": self.unrepairable,
-            "repair_due": self.due,
+            "repair_due": self.due or len(self._withheld),
         }
         return {name: count for name, count in counts.items() if count}
 
@@ -224,6 +244,7 @@ class RepairState:
         self.unrepairable += unrepairable + int(((lost["events"] == 0) & (lost["reach"] > -ENDLESS)).sum())
         self._taken, self._entries = taken[:0], np.concatenate([self._entries, remaining])
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
+        self._withheld.discard(settlement.replaced, job.index.end)
         if len(self._index.blanks):
             self._index.learn(job.index)
         if settlement.is_too_large:
@@ -273,6 +294,7 @@ class RepairState:
         return {
             **store_table("pending", entries, buffer),
             **with_prefix("index", self._index.state(buffer)),
+            **with_prefix("withheld", self._withheld.state()),
             "births": np.array(self._births, np.int64).reshape(-1, 2),
             "counts": np.array([self.repaired, self.unrepairable, self._lacks_index], np.int64),
         }
@@ -288,6 +310,7 @@ class RepairState:
         self._entries = load_table(arrays, "pending", pending.blank_entries).copy()
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
         self._index.restore(part_of("index", arrays))
+        self._withheld.restore(part_of("withheld", arrays))
         self._births = [(count, offset) for count, offset in arrays["births"].tolist()]
         self.repaired, self.unrepairable, self._lacks_index = arrays["counts"].tolist()
         self.pending = int(self._entries["events"].sum())

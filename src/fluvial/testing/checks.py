@@ -138,6 +138,11 @@ class Checks:
             live = {_version(pipeline, row): row for _, result in results for row in result.rows}
             missing = {at for at, row in live.items() if row["final"] and row["generation"] == self.newest}
             rows, deletions = self.changes(pipeline)
+            # The corrected row of a window that was open takes the place of the live one (R94).
+            newest = as_table(pipeline, [*rows, *deletions])
+            missing -= {
+                at for at in missing if _origin(newest.get(identity(pipeline, live[at]), live[at])) > _origin(live[at])
+            }
             for row in rows:
                 if _has_values(row, live.get(at := _version(pipeline, row)), ()):
                     missing.discard(at)

@@ -279,6 +279,7 @@ class MemoryWorker:
             job = repairs.take_job()
             assert job is not None
             repairs.settle(job, self._do_job(stage, job))
+            self._write_rows(stage.unreplaced_rows())
         return bool(due)
 
     def _do_job(self, stage: PartitionStage, job: Job) -> Settlement:

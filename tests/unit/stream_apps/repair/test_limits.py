@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluvial import Count, Declaration, Increase, Pipeline, Rekey, Session, Sum, Tumbling, testing
+from fluvial import Count, Declaration, Increase, Last, Max, Pipeline, Rekey, Session, Sum, Top, Tumbling, testing
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.graph import Catalog
 from fluvial.declare.topics import READINGS
@@ -137,8 +137,11 @@ def test_an_open_rollup_has_the_correction_in_its_early_rows_and_in_its_final_ro
     assert rows(worker, "days") == {0: 7 + 6 + 6}
 
     worker.publish_ticks(2 * DAY_MS)
+    worker.process()
+    assert (rows(worker, "days"), rows(worker, "days", "final")) == ({0: 7 + 6 + 6}, {0: False})
     worker.repair()
     assert (rows(worker, "days"), rows(worker, "days", "final")) == ({0: 7 + 6 + 6 + 1}, {0: True})
+    assert "repair_due" not in worker.ledger("days")
 
 
 def test_a_late_reading_changes_the_next_window_even_if_that_comes_much_later() -> None:
@@ -180,8 +183,11 @@ def test_a_row_is_kept_if_events_of_its_window_or_its_baseline_are_deleted() -> 
     assert rows(worker, "usage", "source_offset")[2] < 36 < rows(worker, "usage", "source_offset")[3]
 
 
-def test_a_corrected_open_window_is_reported_if_its_events_are_deleted_before_it_closes() -> None:
-    worker = SteppedWorker(Declaration(replace(HOURS, window=Tumbling(DAY_MS), identity_ms=HOUR_MS)))
+def test_a_corrected_open_window_gets_its_live_row_if_its_events_are_deleted_before_it_closes() -> None:
+    aggregates = {"n": Count(), "peak": Max("value"), "unit": Last("unit"), "top": Top("metric", 2)}
+    worker = SteppedWorker(
+        Declaration(replace(HOURS, window=Tumbling(DAY_MS), identity_ms=HOUR_MS, aggregates=aggregates))
+    )
     send_hours(worker, 6)
     worker.send(readings([5]))
     worker.repair()
@@ -189,9 +195,16 @@ def test_a_corrected_open_window_is_reported_if_its_events_are_deleted_before_it
 
     worker.first_offset = 6
     worker.publish_ticks(2 * DAY_MS)
+    worker.process()
+    assert rows(worker) == {0: 37}
+    for place in list(worker.stages):
+        worker.checkpoint(place)
+        worker.restart(place)
     worker.repair()
 
-    assert (rows(worker), worker.ledger("hours")["unrepairable"]) == ({0: 36}, 1)
+    (row,) = worker.tables()["hours"]
+    assert [row[name] for name in (*aggregates, "final")] == [36, 350.0, None, ["m"], True]
+    assert worker.ledger("hours")["unrepairable"] == 1
 
 
 def test_rows_get_the_generation_of_a_replay_and_combined_ones_are_kept() -> None:
