@@ -198,6 +198,11 @@ class Sink:
         self._pool.shutdown()
         close(self._session)
 
+    async def write_ahead(self, records: RecordColumns) -> None:
+        """Write rows before their turn, without the app. Their turn still comes, and yields their dead letters."""
+        for rows in await self._in_thread(partial(slices_by_key, records)):
+            await self._write_slice(records, rows)
+
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
             batch.hold()

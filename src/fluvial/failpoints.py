@@ -36,6 +36,7 @@ NAMES = frozenset(
         "apply.after-alterations",  # tables and topics are altered, services leave the pipelines out
         "apply.after-seed",  # the state after a part of the archive is stored, services leave the pipelines out
         "apply.after-start",  # the workers may rebuild, the old rows are still there
+        "apply.after-corrected-rows",  # the tables have the corrected rows of a rebuild, sinks leave the others out
         "publisher.before-delivery-report",  # Kafka may have the records, the caller has no result yet
     }
 )

@@ -43,9 +43,16 @@ def alert_operators(stage: PartitionStage) -> Iterator[tuple[Branch, AlertOperat
         yield from ((branch, operator) for operator in branch.followers if isinstance(operator, AlertOperator))
 
 
+def correctable_operators(stage: PartitionStage) -> Iterator[tuple[Branch, AlertOperator]]:
+    """Yield those with pending keys, unless a rebuild keeps the rows out of their table."""
+    for branch, operator in alert_operators(stage):
+        if operator.pending_keys and not stage.rebuilds.deployment.is_held(operator.pipeline):
+            yield branch, operator
+
+
 def pending_corrections(stage: PartitionStage) -> int:
-    """Return for how many pairs of a rule and a key the alerts wait for a correction."""
-    return sum(len(operator.pending_keys) for _, operator in alert_operators(stage))
+    """Return for how many pairs of a rule and a key the alerts wait for a correction that is possible now."""
+    return sum(len(operator.pending_keys) for _, operator in correctable_operators(stage))
 
 
 class AlertCorrector:
@@ -70,8 +77,7 @@ class AlertCorrector:
         work = [
             self._answer(partition, branch, operator)
             for partition in self._partitions()
-            for branch, operator in alert_operators(partition.stage)
-            if operator.pending_keys
+            for branch, operator in correctable_operators(partition.stage)
         ]
         if work and not self._is_open:
             self._is_open = True

@@ -361,6 +361,7 @@ class AlertOperator:
 
     def __init__(self, rule: AlertRule, aggregation: Aggregation, upstream_partitions: int) -> None:
         self.name = f"alert:{rule.name}"
+        self.pipeline = rule.pipeline
         self.fingerprint = rule_fingerprint(rule)
         self._aggregation = aggregation
         origin = Origin(aggregation.partition, aggregation.generation)

@@ -194,10 +194,37 @@ def test_windows_that_lack_deleted_events_keep_their_rows_until_the_archive_has_
     assert change["recomputed_from"] == iso_from_ms(START + 80 * MINUTE)
     assert "can be replaced by incomplete ones" in site.plan("--incomplete")["fine"]["losses"][0]
     assert site.plan("--archive", "archive")["fine"]["recomputed_from"] is None
+    assert "LOSES    late events" in site.run("apply", "--archive", "archive", "--no-wait", code=1).out
     site.interrupt("apply.after-seed", "--archive", "archive")
+    site.interrupt("apply.after-corrected-rows", "--archive", "archive")
+    # The workers have published the window without its late reading too, but the table has never had that row.
+    assert {row["window_start"] for row in site.rows("fine") if row["generation"] == 6} == {START + 100 * MINUTE}
+    assert site.differences("fine", 5, "sensor_id") == site.differences("hours", 60) == []
     site.run("apply", "--archive", "archive")
     assert site.differences("fine", 5, "sensor_id", more=", max(value) AS peak") == site.differences("hours", 60) == []
     assert {row["generation"] for row in site.rows("fine")} == {6}
+
+
+@pytest.mark.soak
+def test_no_reader_sees_an_incomplete_row_while_running_services_rebuild_everything(site: Site) -> None:
+    def has_all_events() -> bool:
+        totals = [sum(row.total for row in session.execute(f"SELECT total FROM {t}")) for t in ("fine", "hours")]
+        return totals == [sum(event["value"] for event in site.events)] * 2
+
+    def has_ended() -> bool:
+        assert has_all_events()
+        return apply.poll() is not None
+
+    cassandra = site.settings.cassandra
+    site.declare(pipelines="FINE, HOURS")
+    site.produce([*range(0, 120, 2), *range(1, 120, 2)])
+    site.close_windows(200)
+    with site.commands.started("run") as services, connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
+        until(lambda: has_all_events() and site.plan() == {}, 120)
+        with site.commands.started("apply", "--rebuild", "fine") as apply:
+            until(has_ended, 300)
+        assert (apply.returncode, services.poll()) == (0, None)
+    assert {row["generation"] for table in ("fine", "hours") for row in site.rows(table)} == {1}
 
 
 @pytest.mark.soak

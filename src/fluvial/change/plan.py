@@ -32,7 +32,7 @@ from fluvial.settings import Settings
 from fluvial.stores.losses import find_losses
 from fluvial.stream_apps.rebuilds import operator_owners
 from fluvial.timestamps import iso_from_ms
-from fluvial.transport.deployment import Deployment, Horizon, Rebuild
+from fluvial.transport.deployment import Deployment, Horizon, Rebuild, Status
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
 Action = Literal["add", "rebuild", "finish", "remove"]
@@ -46,11 +46,15 @@ class PlanOptions:
         incomplete: also recompute the windows that lack deleted events.
         rebuild: pipelines to rebuild although they have not changed.
         drop_removed: drop the tables of removed pipelines.
+        waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
+        workers_lack_archive: others will do the work, and their settings do not name the archive.
     """
 
     incomplete: bool = False
     rebuild: tuple[str, ...] = ()
     drop_removed: bool = False
+    waits: bool = True
+    workers_lack_archive: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,11 +154,11 @@ class _ChangePlanner:
         self._find_changed_declarations()
         reasons = self._extend_reasons()
         rebuilds, changes = dict(self._deployment.rebuilds), []
-        is_paused = bool(reasons) or any(self._uses_archive(name) for name in self._added)
+        status: Status = "paused" if reasons or any(map(self._uses_archive, self._added)) else "log"
         for step in self._steps.values():
             if step.name in reasons or step.name in self._added:
                 rebuild = self._plan_rebuild(step, reasons.get(step.name, []))
-                rebuilds[step.name] = replace(rebuild, status="paused" if is_paused else "log")
+                rebuilds[step.name] = replace(rebuild, status=status, is_held=self._is_held(step))
                 changes.append(self._describe(step, rebuild, reasons.get(step.name, [])))
             elif step.name in rebuilds and rebuilds[step.name].is_unfinished:
                 changes.append(self._describe_unfinished(step, rebuilds[step.name]))
@@ -315,6 +319,11 @@ class _ChangePlanner:
             return replace(rebuild, horizon=None, lost_log=None, deletes_from=deletes_from)
         return replace(rebuild, horizon=limit, deletes_from=limit.complete_from)
 
+    def _is_held(self, step: Step) -> bool:
+        table = self._tables.get(step.name)
+        has_rows = table is not None and not (step.name in self._added or table.is_missing or table.replaced_because)
+        return has_rows and self._options.waits
+
     def _next_generation(self, step: Step) -> int:
         """Return a generation above all that the rows and the state of a step can have."""
         name, current = step.name, self._deployment.generation(step.name)
@@ -341,7 +350,7 @@ class _ChangePlanner:
 
     def _removal(self, name: str) -> Rebuild:
         before = self._deployment.rebuilds.get(name, Rebuild("", 0))
-        return replace(before, raised_by=before.raised_by + 1, status="removed", topic="", archive="")
+        return replace(before, raised_by=before.raised_by + 1, status="removed", topic="", archive="", is_held=False)
 
     def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
         earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
@@ -405,6 +414,8 @@ class _ChangePlanner:
             yield f"{count:,} rows whose events are gone. To keep them, give the pipeline another table name"
         if not pipeline.window.has_history and pipeline.source in self._widened:
             yield "a key that has moved can keep the row of its former partition, until a rebuild without these records"
+        if self._options.workers_lack_archive and pipeline.is_repaired and self._uses_archive(step.name):
+            yield "late events of the archived windows, unless the workers have the setting worker.archive"
         if limit is None:
             return
         boundary = iso_from_ms(limit.complete_from)
@@ -440,7 +451,8 @@ class _ChangePlanner:
             "archive": f"continue to read the archive in {rebuild.archive}" if rebuild.archive else "compute its rows",
             "log": "wait until the workers have computed its rows",
         }
-        effects = (pending[rebuild.status], "delete the rows that no longer follow from the declaration")
+        held = ("write these rows: until then, its table gets none",) if rebuild.is_held else ()
+        effects = (pending[rebuild.status], *held, "delete the rows that no longer follow from the declaration")
         return Change(
             step.name,
             "finish",

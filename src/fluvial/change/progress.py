@@ -1,5 +1,6 @@
 """Follow the workers' checkpoints until they have caught up with a rebuild."""
 
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
@@ -22,6 +23,7 @@ class Backlog:
         done: the records that it has processed.
         total: all records that it needs to process.
         repairs: how many corrections of late events are due.
+        former_events: how many late events from before it caught up are not repaired yet. Newer ones make up for them.
         is_outdated: whether a worker that knows of the rebuild has left it out.
     """
 
@@ -30,6 +32,7 @@ class Backlog:
     done: int
     total: int
     repairs: int = 0
+    former_events: int = 0
     is_outdated: bool = False
 
 
@@ -46,6 +49,8 @@ class RebuildProgress:
         places = [StateId(topic, p, settings.worker.generation) for topic in topics for p in range(counts[topic])]
         self._follower = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
         self._stretches: Mapping[int, tuple[int, int]] | None = None
+        # The number of late events when the operator had caught up.
+        self._late_events: int | None = None
 
     def poll(self) -> Backlog | None:
         """Return what is left; None if all steps have caught up.
@@ -63,7 +68,7 @@ class RebuildProgress:
 
     def skip(self) -> None:
         """Stop waiting for the operator of the last backlog."""
-        self._pending, self._stretches = self._pending[1:], None
+        self._pending, self._stretches, self._late_events = self._pending[1:], None, None
 
     def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
         if self._stretches is None:
@@ -75,12 +80,21 @@ class RebuildProgress:
             }
         reached = {state.partition: state.next_offset for state in deployed.current(operator, name)}
         checkpoints = deployed.checkpoints_of(topic)
+        done = sum(min(max(reached.get(p, first), first), end) - first for p, (first, end) in self._stretches.items())
+        total = sum(end - first for first, end in self._stretches.values())
+        ledger = Counter[str]()
+        for partition in reached.keys() & checkpoints.keys():
+            ledger.update(checkpoints[partition].ledger.get(operator, {}))
+        settled = ledger["repaired"] + ledger["unrepairable"]
+        if done == total and self._late_events is None:
+            self._late_events = settled + ledger["repair_pending"]
         return Backlog(
             name,
             operator,
-            sum(min(max(reached.get(p, first), first), end) - first for p, (first, end) in self._stretches.items()),
-            sum(end - first for first, end in self._stretches.values()),
-            sum(checkpoints[p].ledger.get(operator, {}).get("repair_due", 0) for p in reached if p in checkpoints),
+            done,
+            total,
+            ledger["repair_due"],
+            max((self._late_events or 0) - settled, 0),
             any(
                 manifest.values.get("revision") == self._deployment.revision and partition not in reached
                 for partition, manifest in checkpoints.items()

@@ -44,7 +44,9 @@ def record_raised_generation(
     rebuilds = dict(deployment.rebuilds)
     if deployed.is_generation_raised:
         # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
-        rebuilds = {name: replace(r, status="removed", topic="", archive="") for name, r in rebuilds.items()}
+        rebuilds = {
+            name: replace(r, status="removed", topic="", archive="", is_held=False) for name, r in rebuilds.items()
+        }
         with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
             rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
     has_topic = settings.kafka.topic(deployment_topic(settings.worker.group)) in existing_topics(settings.kafka)

@@ -7,7 +7,7 @@ import typer
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive
 
 if TYPE_CHECKING:
-    from fluvial.change.plan import ChangePlan
+    from fluvial.change.plan import ChangePlan, PlanOptions
     from fluvial.declare.graph import Catalog
     from fluvial.run.applying import Applied
     from fluvial.settings import Settings
@@ -55,7 +55,9 @@ def plan(
     import json
     from dataclasses import asdict
 
-    _, _, changes = _plan(archive, rebuild, incomplete=incomplete, drop_removed=drop_removed)
+    from fluvial.change.plan import PlanOptions
+
+    _, _, changes = _plan(archive, PlanOptions(incomplete, _names(rebuild), drop_removed))
     if output == "json":
         shown = {
             "changes": [asdict(c) for c in changes.changes],
@@ -75,7 +77,11 @@ def apply(
     rebuild: RebuildOption = "",
     drop_removed: DropRemovedOption = False,
     wait: Annotated[
-        bool, typer.Option("--wait/--no-wait", help="Wait for the rows, and then delete those that no longer follow.")
+        bool,
+        typer.Option(
+            "--wait/--no-wait",
+            help="Wait until the new rows are complete, then replace the old ones. --no-wait: rows are replaced as they come.",
+        ),
     ] = True,
     yes: YesOption = False,
 ) -> None:
@@ -91,10 +97,11 @@ def apply(
     Example: fluvial apply --rebuild sensor_hour --archive /srv/archive
     """
     from fluvial.change import UnfinishedError
+    from fluvial.change.plan import PlanOptions
     from fluvial.cli.console import print_error, progress
     from fluvial.run.applying import Application
 
-    settings, catalog, changes = _plan(archive, rebuild, incomplete=incomplete, drop_removed=drop_removed)
+    settings, catalog, changes = _plan(archive, PlanOptions(incomplete, _names(rebuild), drop_removed, waits=wait))
     _print_plan(changes)
     if changes.has_losses and not yes:
         typer.confirm("Apply this, and accept the losses?", abort=True, err=True)
@@ -115,17 +122,24 @@ def apply(
         typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")
 
 
-def _plan(
-    archive: str | None, rebuild: str, *, incomplete: bool, drop_removed: bool
-) -> "tuple[Settings, Catalog, ChangePlan]":
-    from fluvial.change.plan import PlanOptions, plan_changes
+def _names(text: str) -> tuple[str, ...]:
+    return tuple(name.strip() for name in text.split(",") if name.strip())
+
+
+def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, ChangePlan]":
+    from dataclasses import replace
+
+    from fluvial.change.plan import plan_changes
     from fluvial.cli.settings import settings_for
     from fluvial.stream_apps.loading import load_catalog
+    from fluvial.transport.admin import admin_client, group_members
 
     settings = settings_for({"worker.archive": archive})
+    if archive and not settings_for({}).worker.archive:
+        workers = group_members(admin_client(settings.kafka, {"log_level": 4}), settings.worker.group)
+        options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
     catalog = load_catalog(settings)
-    names = tuple(name.strip() for name in rebuild.split(",") if name.strip())
-    return settings, catalog, plan_changes(settings, catalog, PlanOptions(incomplete, names, drop_removed))
+    return settings, catalog, plan_changes(settings, catalog, options)
 
 
 def _print_plan(changes: "ChangePlan") -> None:

@@ -2,17 +2,20 @@
 
 import asyncio
 from collections.abc import Iterable, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 
 from cassandra.metadata import protect_name
 
 from fluvial import failpoints
+from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.change import ChangeError
 from fluvial.change.deployed import Deployed, delete_checkpoints, read_deployed, read_logs
+from fluvial.change.newest_rows import read_newest_of_several
 from fluvial.change.old_rows import OldRows
 from fluvial.change.plan import ChangePlan
 from fluvial.change.progress import RebuildProgress
@@ -31,12 +34,15 @@ from fluvial.provision.tables import DDL_SECONDS, table_spec
 from fluvial.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.replay.plan import ReplayRequest
 from fluvial.replay.run import ReplayRun
+from fluvial.replay.sources import TopicSource
 from fluvial.run.seeding import Seeding
+from fluvial.run.sink import build_sink
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
+from fluvial.sinks.app import Sink
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.timestamps import iso_from_ms
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import GroupProgress, admin_client
 from fluvial.transport.deployment import Status, deployment_topic, read_deployment, store_deployment
 
 
@@ -100,6 +106,10 @@ class Application:
             return self._applied
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, Pipeline)]
         self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, steps))
+        if held := [pipeline for _, pipeline in pipelines if self._deployment.is_held(pipeline.name)]:
+            self._release(held)
+        if any(self._deployment.rebuilds[step.name].rules for step in steps):
+            self._services.correct_alerts()
         self._wait_for_sinks()
         for step, pipeline in pipelines:
             self._repeat_replays(step, pipeline)
@@ -179,6 +189,33 @@ class Application:
                     asyncio.run(Seeding(self._settings, self._catalog, registry, deployed, topic).run(self._report))
 
     # --- corrections
+
+    def _release(self, pipelines: Sequence[Pipeline]) -> None:
+        """Let the sinks write the new rows. The corrected ones go first, so that their earlier versions never show."""
+        rebuilds = self._deployment.rebuilds
+        released = {pipeline.name: replace(rebuilds[pipeline.name], is_held=False) for pipeline in pipelines}
+        self._deployment = replace(self._deployment, rebuilds={**rebuilds, **released})
+        asyncio.run(self._write_corrected_rows(pipelines))
+        failpoints.hit("apply.after-corrected-rows")
+        self._record(restarts=1)
+
+    async def _write_corrected_rows(self, pipelines: Sequence[Pipeline]) -> None:
+        s, catalog = self._settings, self._catalog
+        with (
+            Registry(s.registry) as registry,
+            closing(build_sink(s, catalog, registry, deployment=self._deployment)) as sink,
+        ):
+            for pipeline in pipelines:
+                self._report(ProgressStep("corrected rows", f"writing those of {pipeline.name}"))
+                await self._write_ahead(pipeline, Decoder(catalog.schema_of(pipeline.result_topic), registry), sink)
+
+    async def _write_ahead(self, pipeline: Pipeline, decoder: Decoder, sink: Sink) -> None:
+        s, topic = self._settings, pipeline.result_topic
+        async with TopicSource(s.kafka, topic) as source:
+            for at in await asyncio.to_thread(GroupProgress(s.kafka).positions, s.sink.group, [topic]):
+                unwritten = max(at.committed, at.begin), at.end
+                async for records in read_newest_of_several(source, pipeline, decoder, at.partition, unwritten):
+                    await sink.write_ahead(records)
 
     def _wait_for_sinks(self) -> None:
         steps = self._with_status("log")

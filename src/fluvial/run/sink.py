@@ -1,5 +1,6 @@
 """``fluvial sink`` as a process: codecs, topics and a Cassandra session."""
 
+import logging
 from collections.abc import Sequence
 from dataclasses import replace
 from threading import Lock
@@ -26,11 +27,14 @@ from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target
 from fluvial.stores.losses import StoreCheck
 from fluvial.stores.watch import StoreWatch
 from fluvial.traces import NO_TRACING, Tracer, traced
+from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
-from fluvial.transport.deployment import read_deployment
+from fluvial.transport.deployment import Deployment, read_deployment
 from fluvial.transport.erased import read_erased_rows
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord
+
+log = logging.getLogger(__name__)
 
 ALERTS_TABLE = Table("alerts", ("rule",), bucket="day", clustering=("key",))
 
@@ -51,7 +55,7 @@ async def run_sink(settings: Settings, catalog: Catalog, from_available: Accepte
             try:
                 collectors = (*service_metrics(sink), sink.stores.collect)
                 async with monitored(settings.watch, "sink", sink.not_ready_reason, *collectors):
-                    await run_apps([sink.app])
+                    await run_apps(sink.apps)
             finally:
                 sink.close()
 
@@ -60,6 +64,11 @@ class WatchedSink(Sink):
     """A sink that notices lost stores."""
 
     stores: StoreWatch
+
+    @property
+    def apps(self) -> list[BatchApp]:
+        """What there is to run: nothing while rebuilds hold all rows back, because an app needs a topic."""
+        return [self.app] if self.app.batch_topics else []
 
     def watch(self, stores: StoreWatch) -> None:
         """Check the stores now, and regularly while the app runs. Blocking.
@@ -116,10 +125,11 @@ def build_sink(
     from_available: AcceptedGaps | None = None,
     *,
     traces: Tracer = NO_TRACING,
+    deployment: Deployment | None = None,
 ) -> WatchedSink:
     """Return a sink for the configured pipelines. Contacts the registry and Kafka, and connects to Cassandra.
 
-    ``from_available`` are the gaps in the log that may be skipped.
+    ``from_available`` are the gaps in the log that may be skipped. ``deployment`` is used instead of the recorded one.
 
     Raises:
         CassandraError: Cassandra cannot be reached, or does not answer in time.
@@ -130,8 +140,10 @@ def build_sink(
         StoreLostError: the tables have rows of another log.
     """
     pipelines = catalog.select(settings.worker.pipelines)
-    deployment = read_deployment(settings)
+    deployment = deployment or read_deployment(settings)
     require_deployed(settings, catalog, deployment)
+    if held := [pipeline.name for pipeline in pipelines if deployment.is_held(pipeline.name)]:
+        log.warning("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held))
     writer = _dead_letter_writer(registry, pipelines[0].result_topic)
     ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
     write_dead_letters = DeadLetterWriter(writer, ratio=ratio, run=run)
@@ -145,6 +157,7 @@ def build_sink(
             ),
         )
         for p in pipelines
+        if p.name not in held
     ]
     if any(rule.pipeline in {p.name for p in pipelines} for rule in catalog.alerts):
         topics.append(
@@ -172,7 +185,7 @@ def build_sink(
             from_available=from_available,
             traces=traces,
         )
-        sink.watch(StoreWatch(StoreCheck(settings, catalog, read_deployment(settings), session, registry)))
+        sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))
     except FluvialError:
         close(session)
         raise

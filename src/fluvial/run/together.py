@@ -47,7 +47,7 @@ async def run_together(settings: Settings, catalog: Catalog, from_available: Acc
             (*service_metrics(worker, sink), sink.stores.collect, ticker.collect),
         )
         async with monitored(settings.watch, "run", ready, *asks):
-            await run_apps([worker.app, sink.app], ticker.run(asyncio.Event()))
+            await run_apps([worker.app, *sink.apps], ticker.run(asyncio.Event()))
 
 
 async def run_until_caught_up(
@@ -70,7 +70,7 @@ async def run_until_caught_up(
     ):
         worker.is_live = False
         caught_up = asyncio.create_task(_caught_up(settings, progress, worker, sink, set(plans), report))
-        await run_apps([worker.app, sink.app], caught_up)
+        await run_apps([worker.app, *sink.apps], caught_up)
     return caught_up.done() and not caught_up.cancelled()
 
 

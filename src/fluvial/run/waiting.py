@@ -2,7 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 
 from fluvial.avro.registry import Registry
 from fluvial.change import UnfinishedError
@@ -88,13 +89,18 @@ class Services:
                         hint=f"start all workers and sinks with the current declarations; {_AGAIN}",
                     )
             elif time.monotonic() >= absent_until:
-                asyncio.run(self._run_workers(progress))
+                asyncio.run(self._run_workers(partial(self._poll, progress, _Stall())))
                 if not self._has_workers():
                     return
             activity = f"{backlog.repairs:,} repairs to go" if backlog.done == backlog.total else "records"
             self._report(ProgressStep("rebuild", f"{backlog.name}: {activity}", backlog.done, backlog.total))
             time.sleep(POLL_SECONDS)
         self._report(ProgressStep("rebuild", "ready: the workers have caught up"))
+
+    def correct_alerts(self) -> None:
+        """Do what running workers do by themselves: correct the alerts that have waited for rows to be in their tables."""
+        if not (self._had_workers or self._has_workers()):
+            asyncio.run(self._run_workers(lambda: None))
 
     def wait_for_sinks(self, topics: Sequence[str]) -> None:
         """Return when the current records of some topics are in Cassandra."""
@@ -133,8 +139,9 @@ class Services:
 
     def _poll(self, progress: RebuildProgress, stall: _Stall) -> Backlog | None:
         while (backlog := progress.poll()) is not None:
-            seconds = stall.seconds((backlog.name, backlog.operator), backlog.done, -backlog.repairs)
-            if backlog.done == backlog.total and seconds > REPAIRS_STUCK_SECONDS:
+            position = backlog.done, -backlog.former_events, -backlog.repairs
+            seconds = stall.seconds((backlog.name, backlog.operator), *position)
+            if backlog.done == backlog.total and not backlog.former_events and seconds > REPAIRS_STUCK_SECONDS:
                 progress.skip()
             elif seconds > STUCK_SECONDS:
                 raise UnfinishedError(
@@ -145,10 +152,10 @@ class Services:
                 break
         return backlog
 
-    async def _run_workers(self, progress: RebuildProgress) -> None:
-        run, stall = asyncio.create_task(run_until_caught_up(self._settings, self._catalog, self._report)), _Stall()
+    async def _run_workers(self, find_backlog: Callable[[], Backlog | None]) -> None:
+        run = asyncio.create_task(run_until_caught_up(self._settings, self._catalog, self._report))
         try:
-            while not run.done() and await asyncio.to_thread(self._poll, progress, stall) is not None:
+            while not run.done() and await asyncio.to_thread(find_backlog) is not None:
                 await asyncio.wait([run], timeout=self._settings.worker.checkpoint_seconds)
             await asyncio.wait([run], timeout=LINGER_SECONDS)
         finally:

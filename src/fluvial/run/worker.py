@@ -43,6 +43,8 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
 LARGEST_HEAP_BLOCK = 32 << 20
 # Final rows wait for a description of the topics, but no longer than this.
 DESCRIBE_SECONDS = 2.0
+# `fluvial apply` follows a rebuild by its checkpoints, while the tables wait. Expensive ones are still written less often.
+PROGRESS_SECONDS = 2.0
 
 
 async def run_worker(settings: Settings, catalog: Catalog, from_available: AcceptedGaps) -> None:
@@ -96,9 +98,12 @@ def build_worker(
 
         deployment = record_raised_generation(settings, catalog, registry, deployment)
     require_deployed(settings, catalog, deployment)
+    worker = settings.worker
+    if any(map(deployment.is_held, deployment.rebuilds)):
+        worker = worker.model_copy(update={"checkpoint_seconds": min(worker.checkpoint_seconds, PROGRESS_SECONDS)})
     return Worker(
         settings.kafka,
-        settings.worker,
+        worker,
         plans,
         decoders,
         writers,

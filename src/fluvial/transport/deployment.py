@@ -64,6 +64,7 @@ class Rebuild:
         earlier_digests: of the declarations and rules that it replaces.
         rules: the digests of its alert rules, by name.
         combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
+        is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
     """
 
     digest: str
@@ -80,6 +81,7 @@ class Rebuild:
     earlier_digests: tuple[str, ...] = ()
     rules: Mapping[str, str] = field(default_factory=dict)
     combines_partitions: bool = False
+    is_held: bool = False
 
     @property
     def is_unfinished(self) -> bool:
@@ -111,6 +113,10 @@ class Deployment:
         """Return what rebuilds have added to a pipeline's generation."""
         rebuild = self.rebuilds.get(pipeline)
         return rebuild.raised_by if rebuild else 0
+
+    def is_held(self, pipeline: str) -> bool:
+        """Return whether a pipeline's table keeps its former rows for now."""
+        return pipeline in self.rebuilds and self.rebuilds[pipeline].is_held
 
     def horizon(self, pipeline: str) -> Horizon | None:
         """Return how far back the rows of that generation reach; None: as far as the log."""
