@@ -23,6 +23,7 @@ from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.declare.graph import Catalog
+from fluvial.declare.pipelines import Pipeline
 from fluvial.oracle.comparison import TableReader
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
@@ -194,19 +195,21 @@ class ConvergenceTrial(Trial):
             self.add_violation(f"I6: no progress within {START_SECONDS:.0f} s")
 
     def _kill_repeatedly(self, workers: Sequence[str]) -> None:
-        for number in range(self.size.kills):
-            if number:
-                self._wait_for_progress()
+        for _ in range(self.size.kills):
             self.wait(0.3 * self.size.seconds / self.size.kills, 0.7 * self.size.seconds / self.size.kills)
             self.kill(self.rng.choice(workers))
             self.kill("sink")
+            self._wait_for_progress()
 
     def _wait_until_converged(self, session: Any, expected: dict[str, list[dict]]) -> None:
         problems: list[str] = []
+        unequal = list(self.catalog.pipelines)
 
         def tables_equal_sql() -> bool:
-            problems[:] = self._table_problems(session, expected)
-            return not problems
+            # One table at a time: reading all of them again and again would take the CPU from the workers.
+            while unequal and not self._table_problems(session, unequal[0], expected):
+                del unequal[0]
+            return not unequal
 
         def alerts_follow() -> bool:
             span = time_range(f"-{self.size.hours + 48}h", None)
@@ -219,7 +222,8 @@ class ConvergenceTrial(Trial):
             self._end_phase("tables equal SQL")
             if self.wait_until(alerts_follow, self.size.converge_seconds):
                 self._end_phase("alerts follow")
-                tables_equal_sql()  # nothing that was still on its way has replaced a row
+        # Again: nothing that was still on its way may have replaced a row.
+        problems += [line for p in self.catalog.pipelines for line in self._table_problems(session, p, expected)]
         self.outcome.rows = sum(map(len, expected.values()))
         self.outcome.violations += [f"I8: {problem}" for problem in problems]
 
@@ -236,10 +240,7 @@ class ConvergenceTrial(Trial):
                 lines = table_differences(pipeline, rows[reader], expected[pipeline.name])
                 self.outcome.violations += [f"I8: {reader}: {line}" for line in lines[:MAX_SHOWN]]
 
-    def _table_problems(self, session: Any, expected: dict[str, list[dict]]) -> list[str]:
-        problems = []
-        for pipeline in self.catalog.pipelines:
-            rows = [row.columns for row in TableReader(session, self.settings.cassandra.keyspace, pipeline.name).rows()]
-            lines = table_differences(pipeline, rows, expected[pipeline.name])
-            problems += [*lines[:MAX_SHOWN], *[f"{pipeline.name}: {len(lines)} differences"] * (len(lines) > MAX_SHOWN)]
-        return problems
+    def _table_problems(self, session: Any, pipeline: Pipeline, expected: dict[str, list[dict]]) -> list[str]:
+        rows = [row.columns for row in TableReader(session, self.settings.cassandra.keyspace, pipeline.name).rows()]
+        lines = table_differences(pipeline, rows, expected[pipeline.name])
+        return [*lines[:MAX_SHOWN], *[f"{pipeline.name}: {len(lines)} differences"] * (len(lines) > MAX_SHOWN)]
