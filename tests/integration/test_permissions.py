@@ -64,8 +64,8 @@ class Secured:
             "FLUVIAL_WORKER__DECLARATIONS": str(folder / "rules.py"), "FLUVIAL_WORKER__CHECKPOINT_SECONDS": "0.5",
             "FLUVIAL_KAFKA__ID_PREFIX": PREFIX, "FLUVIAL_KAFKA__TOPIC_PREFIX": PREFIX,
         }  # fmt: skip
-        administrator = self._environment | {"FLUVIAL_CLUSTER_DIR": str(cluster.directory)}
-        Commands(administrator, folder).run("init", "--quiet", "--rights", "create")
+        self.administrator = Commands(self._environment | {"FLUVIAL_CLUSTER_DIR": str(cluster.directory)}, folder)
+        self.administrator.run("init", "--quiet", "--rights", "create")
 
     def files(self, service: str) -> Path:
         return self.cluster.directory / "security" / f"fluvial-{service}"
@@ -189,6 +189,27 @@ def test_services_need_no_other_permissions(secured: Secured) -> None:
         )
         assert discarded.out.startswith("1 dead letter")
         secured.commands("replay").run("replay", "sensor_minute", "--from", "-1h", "--into", "checked")
+
+
+@pytest.mark.soak
+def test_services_follow_a_rebuild_with_their_permissions(secured: Secured) -> None:
+    start = int(time.time()) // 3600 * 3600 - 7200
+    with (secured.folder / "late.csv").open("w") as f:
+        readings = [("late", "t", start + seconds, 99) for seconds in (0, 600, 30)]
+        csv.writer(f).writerows([("sensor_id", "metric", "event_time", "value"), *readings])
+    secured.commands("import").run("import", "iot.readings", "late.csv")
+    administrator = secured.administrator
+
+    def first_row() -> list[str]:
+        query = ("query", "sensor_minute", "late", "t", "--from", "-1d", "--columns", "count,generation")
+        return administrator.run(*query, "--format", "csv").out.strip().split(",")[-2:]
+
+    with secured.commands("worker").started("worker") as worker, secured.commands("sink").started("sink") as sink:
+        until(lambda: first_row() == ["2", "0"], 600)
+        output = administrator.run("apply", "--rebuild", "sensor_minute")
+        assert "the workers have caught up" in output.err
+        assert (first_row(), worker.poll(), sink.poll()) == (["2", "1"], None, None)
+    assert "No changes" in administrator.run("plan").out
 
 
 def test_other_permissions_are_denied(secured: Secured) -> None:
