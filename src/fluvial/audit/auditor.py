@@ -580,6 +580,7 @@ class Auditor:
                     if r.across_partitions and r.into_result_topic
                 },
                 {part for (_, part, name), line in ledger.items() if name == p.name and line.holds_rows},
+                {part for (_, part, name), line in ledger.items() if name == p.name and line.repair_due},
             )
             for view in looked_at:
                 meter = ProgressMeter(self._report, p.name, f"rows read at {view.name}", 0)

@@ -60,7 +60,7 @@ class AuditContext:
     that the sink dead-lettered; ``replays`` has by generation the late events that a replay included ("unlimited": all,
     "declared": only those within the declared lateness). ``erased`` are keys of which rows were deleted on request.
     ``combining`` has the replays across partitions by generation. In the partitions ``in_backlog``, early rows may be missing
-    or outdated.
+    or outdated. In those ``in_repair``, final rows may still be to come (R94).
     """
 
     generation: int
@@ -73,6 +73,7 @@ class AuditContext:
     erased: Collection[Values] = frozenset()
     combining: Mapping[int, CombiningReplay] = field(default_factory=dict)
     in_backlog: Collection[int] = frozenset()
+    in_repair: Collection[int] = frozenset()
 
 
 class TableComparison:
@@ -142,7 +143,9 @@ class TableComparison:
         elif generation is not None and generation > now.generation:
             self.generations[generation] += 1
             self._compare_replayed(identity, found)
-        elif identity in now.unsettled:
+        elif identity in now.unsettled or (
+            identity in self._finals and not row["final"] and partition in now.in_repair
+        ):
             self._count("not settled")
         elif self._before_the_log(partition, identity):
             self._count("older than the log")

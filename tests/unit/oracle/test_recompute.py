@@ -168,6 +168,9 @@ def test_undecidable_rows_are_counted_separately() -> None:
     assert compared(log, [found(row), newer]).outcomes == {"equal": 1, "not settled": 1}
     assert compared(log, [], unsettled={at}).outcomes == {"not settled": 1}
     assert compared(log, [found(row, count=9)], unsettled={at}).outcomes == {"not settled": 1}
+    early = found(row | {"final": False, "source_offset": 0})
+    assert compared(log, [early], in_repair={0}).outcomes == {"not settled": 1}
+    assert compared(log, [early]).outcomes == {"different": 1}
     assert compared(log, [], rejected={at}).outcomes == {"dead-lettered by the sink": 1}
     assert compared(log, [], whole_from={0: 5}).outcomes == {"older than the log": 1}
     replayed = compared(log, [found(row | {"generation": 3, "count": 2})])
