@@ -362,6 +362,7 @@ class PartitionStage:
             partition=self.partition,
             generation=self.rebuilds.generation(pipeline.name),
             upstream_partitions=self._upstream_partitions,
+            has_alerts=bool(self.plan.alerts.get(pipeline.name)),
         )
 
     def validate(self, records: RecordColumns) -> tuple[StageBatch, list[RowError]]:
@@ -379,8 +380,9 @@ class PartitionStage:
                 continue
             batch = self.rebuilds.skip_old_events(branch.head.name, _from_offset(whole.batch, branch.next_offset))
             flow = Flow(records, batch, whole.log_end, whole.output)
-            for operator in branch.operators:
-                operator.process(flow)
+            for part in branch.head.parts(flow) if isinstance(branch.head, WindowOperator) else [flow]:
+                for operator in branch.operators:
+                    operator.process(part)
             unseen = len(records) - int(np.searchsorted(records.offset, branch.next_offset))
             branch.records += unseen
             branch.dead_lettered += unseen - len(flow.batch) + sum(len(r.offsets) for r in flow.rejections)

@@ -1,6 +1,8 @@
 """The operator that aggregates the events of a pipeline."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from typing import Any
 
 import numpy as np
 
@@ -9,13 +11,16 @@ from fluvial.declare.fingerprints import pipeline_fingerprint
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
-from fluvial.records import Column, RecordColumns, Spans
+from fluvial.records import Column, RecordColumns, Spans, before_offset
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, StageOutput
 from fluvial.stream_apps.operators.row_selection import live_corrections, new_selection
 from fluvial.stream_apps.repair.state import RepairState
+from fluvial.stream_apps.validation import take_batch
 
 _NEWEST_COPIES = "newest_copies"
 _REPAIRS = "repairs"
+# Keys are forgotten at multiples of this offset, not after batches: their ids decide the order of copies (R47).
+FORGET_EVERY_OFFSETS = 1 << 16
 
 
 def exported_states(forwards: Iterable[Rekey]) -> frozenset[str]:
@@ -29,8 +34,15 @@ def open_rows(aggregations: Iterable[Aggregation]) -> StageOutput:
     return StageOutput(rows=[(a.pipeline, a.open_rows(a.last_offset)) for a in aggregations if a.windows.open_windows])
 
 
+def _period(offsets: Any) -> Any:
+    return offsets // FORGET_EVERY_OFFSETS
+
+
 class WindowOperator:
-    """Selects and aggregates a pipeline's events, and publishes its rows and late events."""
+    """Selects and aggregates a pipeline's events, and publishes its rows and late events.
+
+    ``has_alerts``: alert rules keep a state for each key, by its id.
+    """
 
     def __init__(
         self,
@@ -40,6 +52,7 @@ class WindowOperator:
         partition: int,
         generation: int,
         upstream_partitions: int,
+        has_alerts: bool,
     ) -> None:
         self.name = pipeline.name
         self.fingerprint = pipeline_fingerprint(pipeline, upstream_partitions, forwards)
@@ -58,6 +71,17 @@ class WindowOperator:
             generation=generation,
             upstream_partitions=upstream_partitions,
         )
+        self._forgets_keys = self.aggregation.can_forget_keys and not has_alerts
+
+    def parts(self, flow: Flow) -> Iterator[Flow]:
+        """Yield a flow in the parts that `process` needs: keys are forgotten between them."""
+        offsets = flow.batch.offset
+        if not self._forgets_keys or not len(offsets) or _period(offsets[0]) == _period(offsets[-1]):
+            yield flow
+            return
+        for rows in np.split(np.arange(len(offsets)), np.flatnonzero(np.diff(_period(offsets))) + 1):
+            end = int(offsets[rows[-1] + 1]) if rows[-1] + 1 < len(offsets) else flow.records.next_offset
+            yield replace(flow, records=before_offset(flow.records, end), batch=take_batch(flow.batch, rows))
 
     def process(self, flow: Flow) -> None:
         """Process the next batch.
@@ -66,6 +90,7 @@ class WindowOperator:
             PipelineError: a function of the pipeline fails.
         """
         batch, rejections = self._selection.apply(flow.records, flow.batch)
+        self._forget_keys_before(batch)
         partition_time = self.aggregation.windows.partition_time
         aggregate = self.aggregation.process_backlog if flow.is_backlog else self.aggregation.process
         flow.aggregated = aggregated = aggregate(batch)
@@ -104,6 +129,11 @@ class WindowOperator:
         if _NEWEST_COPIES in arrays:
             self._selection.newest_copies = arrays[_NEWEST_COPIES].copy()
 
+    def _forget_keys_before(self, batch: StageBatch) -> None:
+        is_due = self._forgets_keys and len(batch) and _period(batch.offset[0]) > _period(self.aggregation.last_offset)
+        if is_due and self.aggregation.forget_keys() and self.repairs is not None:
+            self.repairs.note_forgotten_keys()
+
     def _late_events(
         self, records: RecordColumns, batch: StageBatch, aggregated: Aggregated
     ) -> tuple[Spans, dict[str, Column]]:
@@ -140,7 +170,9 @@ class RepeatingWindowOperator(WindowOperator):
 
     def process(self, flow: Flow) -> None:
         """Process the next batch without publishing anything: the pipeline has already done that."""
+        batch, _ = self._selection.apply(flow.records, flow.batch)
+        self._forget_keys_before(batch)
         partition_time = self.aggregation.windows.partition_time
-        flow.aggregated = self.aggregation.process_backlog(self._selection.apply(flow.records, flow.batch)[0])
+        flow.aggregated = self.aggregation.process_backlog(batch)
         if self._running_repairs is not None:
             self._running_repairs.repeat(flow.batch, flow.aggregated, partition_time)

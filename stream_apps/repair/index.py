@@ -116,7 +116,7 @@ class TimeIndex:
 
     def learn(self, earlier: "TimeIndex") -> None:
         """Take over an earlier copy, in which blanks have been filled, and keep what has been added since."""
-        self.unread_from = earlier.unread_from
+        self.unread_from = min(self.unread_from, earlier.unread_from)
         later = self.slices[self.slices["end"] > earlier.end]
         self._slices = np.concatenate([earlier.slices, later])
         self.blanks = np.concatenate([earlier.blanks, self.blanks[self.blanks["end"] > earlier.end]])

@@ -102,11 +102,16 @@ class RepairState:
         self._index.advance(first_offset, records.next_offset, is_unread=not self._lacks_index)
         self._lacks_index = False
         self._index.add(entries_of(batch, self._pipeline.event_time))
-        if self._aggregation.key_count > self._key_count:
+        if self._aggregation.key_count > self._key_count and self._index.unread_from:
             self._births.append((self._key_count, first_offset))
             self._key_count = self._aggregation.key_count
         if self.reads_rows:
             self._add(self._corrected_rows(batch))
+
+    def note_forgotten_keys(self) -> None:
+        """Note that the keys have new ids. From now on, any key may have had events before the live windows met it."""
+        self._births, self._key_count, self._hashes = [], 0, np.zeros(0, np.int64)
+        self._index.unread_from = 0
 
     def note_missed(self, aggregated: Aggregated, partition_time: int) -> None:
         """Note the events that windows lack. ``partition_time`` is that before their batch."""
@@ -280,6 +285,8 @@ class RepairState:
         return ids[find(distinct, keys)]
 
     def _first_offsets(self, key_ids: I64) -> I64:
+        if not self._index.unread_from:
+            return np.zeros_like(key_ids)
         counts, offsets = np.array([(0, 0), *self._births, (self._key_count, self._index.end)], np.int64).T
         first_offsets: I64 = offsets[np.searchsorted(counts, key_ids, side="right") - 1]
         return first_offsets

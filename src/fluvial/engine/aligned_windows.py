@@ -162,6 +162,10 @@ class AlignedWindows(ClosingWindows):
         elif need == ENDS:
             self.arrays = arrays._replace(ends=enlarged(arrays.ends, 2 * len(arrays.ends), _new_ends))
 
+    def _rehash(self) -> None:
+        self.arrays.table[:] = -1
+        rebuild_table(self.arrays.windows, self.arrays.table)
+
     def _arena_places(self) -> int:
         return places_in_use(self.arrays.state, self.arrays.regions)
 

@@ -205,6 +205,22 @@ class ClosingWindows(OpenWindows):
         late = late[: self._counter("late_rows")]
         return concat_rows(parts), Late(*(late[name].copy() for name in ("record", "late_by", "closed_through")))
 
+    def keep_keys(self, ids: I64) -> None:
+        """Renumber the keys with these ascending ids from 0, and drop the others and all record keys.
+
+        The others must have no open windows, and the partition's time must close windows: nothing else refers to keys then.
+        """
+        keys, window_keys = self.arrays.keys[ids], self.arrays.windows["key"]
+        keys["sibling"] = -1
+        is_open = window_keys >= 0
+        window_keys[is_open] = np.searchsorted(ids, window_keys[is_open])
+        self.arrays = self.arrays._replace(keys=restored(keys, new_keys), record_keys=no_places(FEWEST_KEYS))
+        self._rehash()
+
+    @abstractmethod
+    def _rehash(self) -> None:
+        """Fill the tables again whose hashes depend on the ids of keys."""
+
     def _written(self, out: Output) -> tuple[Table, Table]:
         """Return the steps that the last kernel has written, and a copy of its rows."""
         return out.steps[: self._counter("steps")], out.rows[: self._counter("rows")].copy()

@@ -138,7 +138,7 @@ class SessionWindows(ClosingWindows):
             free=enlarged(state["free"], session_count, no_places),
             free_events=enlarged(state["free_events"], event_count, no_places),
         )
-        self._rebuild_identities()
+        self._rehash()
         self._rebuild_heap()
 
     def _make_room(self, need: int) -> None:
@@ -153,14 +153,14 @@ class SessionWindows(ClosingWindows):
             free, arrays.state["free_events"] = _free_places(events["offset"])
             self.arrays = arrays._replace(events=events, event_inputs=inputs, free_events=free)
         elif need == IDENTITIES:
-            self._rebuild_identities()
+            self._rehash()
         elif need == HEAP:
             self._rebuild_heap()
         elif need == ROWS and self._counter("steps_needed") > len(self._out.steps):
             self._out = new_output(OUT_ROWS, power_of_two(self._counter("steps_needed")))
             self.arrays = arrays._replace(tape_inputs=self._new_tape_inputs(len(self._out.steps)))
 
-    def _rebuild_identities(self) -> None:
+    def _rehash(self) -> None:
         arrays = self.arrays
         events = len(arrays.events) - self._counter("free_events")
         identities = _new_identities(power_of_two(max(FEWEST_IDENTITIES, 4 * (events + 1))))

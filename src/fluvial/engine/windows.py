@@ -29,7 +29,7 @@ from fluvial.engine.layout import (
     no_places,
     restored,
 )
-from fluvial.engine.open_windows import OpenWindows
+from fluvial.engine.open_windows import ClosingWindows, OpenWindows
 from fluvial.engine.pending import PendingWindows
 from fluvial.engine.released_checkpoints import upgrade, upgrade_clocks
 from fluvial.engine.rows import Late, Rows
@@ -42,6 +42,8 @@ from fluvial.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spa
 _ODD = np.int64(0x2545F4914F6CDD1D)
 # The row that a key's next event causes (R30) should come before an overdue one, although both are a little delayed.
 GRACE_SECONDS = 1.0
+# Keys are only forgotten when there are this many more than twice the open windows, so that the work per key is constant.
+TOLERATED_KEYS = 1 << 14
 # For the windows that are not aligned.
 _ENGINES: Mapping[type[Window], type[OpenWindows]] = {Session: SessionWindows, Latest: LatestEvents}
 
@@ -229,6 +231,30 @@ class Aggregation:
     def key_count(self) -> int:
         """The number of known keys."""
         return self._keys.count
+
+    @property
+    def can_forget_keys(self) -> bool:
+        """Whether a key without open windows has no state, so that its rows are the same if it returns as a new key (R39)."""
+        p = self.pipeline
+        return p.time == "partition" and p.window.has_history and not p.named_aggregates.ordered()
+
+    def forget_keys(self) -> bool:
+        """Drop the keys without open windows if they are many, and return whether it did. Needs `can_forget_keys`.
+
+        The other keys get new ids, in the same order.
+        """
+        assert isinstance(self.windows, ClosingWindows)
+        if max(self._keys.count, self._record_keys.count) < TOLERATED_KEYS + 2 * self.windows.open_windows:
+            return False
+        window_keys = self.windows.arrays.windows["key"]
+        # The newest key stays, so that `key_count` still tells whether there have been any events.
+        ids = np.unique(np.append(window_keys, self._keys.count - 1))
+        ids = ids[ids >= 0]
+        self.windows.keep_keys(ids)
+        columns, self._keys, self._record_keys = self.key_columns(ids), Interner(self._keys.fields), Interner()
+        self._keys.ids(columns)
+        self._translation = IdTranslation(self._keys, self._keys)
+        return True
 
     def closed_for(self, ids: I64) -> I64:
         """Return the time through which each key's windows are closed, int64[n] (`layout.NO_TIME`: none are)."""
