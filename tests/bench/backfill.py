@@ -87,8 +87,7 @@ def _measure(
     checked_rows, problems = check_tables(deployment.settings.cassandra, readings)
     if problems and bench.release == THIS_RELEASE:
         raise WrongRowsError("\n".join(problems.values()))
-    figures |= {"wall seconds": usage.seconds, "CPU seconds": usage.cpu_seconds}
-    figures |= {f"peak MB of process {number}": peak for number, peak in enumerate(usage.peaks_mb, 1)}
+    figures |= usage.figures(bench.sizes.backfill_events)
     note = f"{sum(count for table, count in checked_rows.items() if table not in problems):,} rows equal SQL"
     if bench.release != THIS_RELEASE:  # older ones count duplicates in site_day
         note = "; ".join([note, *(f"{table} DIFFERS" for table in problems), "no limit on stalls"])

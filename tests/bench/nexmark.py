@@ -154,7 +154,7 @@ def _checked_result(
         stored_rows = _read_table(session, table, expected_rows[0])
     if problem := differences(table, QUERIES[name].key, stored_rows, expected_rows):
         raise WrongRowsError(problem)
-    figures = figures | {"wall seconds": usage.seconds, "CPU seconds": usage.cpu_seconds}
+    figures = figures | usage.figures(bids)
     note = f"all {len(expected_rows):,} rows equal SQL"
     return Result(name, bids, usage.seconds, usage.cpu_seconds, usage.peak_mb, note, figures=figures)
 

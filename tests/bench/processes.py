@@ -19,6 +19,8 @@ from spans import Sample, Span, span_of
 
 STALL_SECONDS = 60.0
 END_SECONDS = 10.0
+# Workers and Flink jobs log this when they start to read their topic.
+READING = b": reading ["
 POLL_SECONDS, MEMORY_POLL_SECONDS = 0.05, 1.0
 Child: TypeAlias = "subprocess.Popen[bytes]"
 Lines: TypeAlias = "queue.SimpleQueue[tuple[int, str | None]]"
@@ -52,11 +54,25 @@ class Run:
 
 @dataclass(frozen=True, slots=True)
 class Usage:
-    """The wall time and CPU time of a command, and the peak memory of its processes in the order of their start."""
+    """The wall time and CPU time of a command, and the peak memory of its processes in the order of their start.
+
+    ``start_seconds`` is the part of the time before it logged `READING`; 0 if it never did.
+    """
 
     seconds: float
     cpu_seconds: float
     peaks_mb: tuple[float, ...]
+    start_seconds: float
+
+    def figures(self, events: int) -> dict[str, float]:
+        """Return the measurements by name, for a command that has read so many events."""
+        return {
+            "wall seconds": self.seconds,
+            "of these, until it starts to read": self.start_seconds,
+            "events/s from then on": events / (self.seconds - self.start_seconds),
+            "CPU seconds": self.cpu_seconds,
+            **{f"peak MB of process {number}": peak for number, peak in enumerate(self.peaks_mb, 1)},
+        }
 
     @property
     def peak_mb(self) -> float:
@@ -167,9 +183,12 @@ def measure(command: Sequence[str], log: Path, environment: Mapping[str, str] | 
         MeasuredFailedError: it failed.
     """
     started, polled_at, peaks = time.perf_counter(), 0.0, dict[int, float]()
+    log_size, start_seconds = log.stat().st_size if log.exists() else 0, 0.0
     with serve(command, log, environment) as service:
         child = service.child
         while not (ended := os.wait4(child.pid, os.WNOHANG))[0]:
+            if not start_seconds and READING in log.read_bytes()[log_size:]:
+                start_seconds = time.perf_counter() - started
             if time.perf_counter() - polled_at >= MEMORY_POLL_SECONDS:
                 polled_at = time.perf_counter()
                 for pid in _family(child.pid):
@@ -180,7 +199,7 @@ def measure(command: Sequence[str], log: Path, environment: Mapping[str, str] | 
         child.returncode = os.waitstatus_to_exitcode(status)
     if child.returncode != 0:
         raise MeasuredFailedError(f"{Path(command[0]).name} exited with status {child.returncode}: {_quote(log)}")
-    return Usage(seconds, resources.ru_utime + resources.ru_stime, tuple(peaks.values()))
+    return Usage(seconds, resources.ru_utime + resources.ru_stime, tuple(peaks.values()), start_seconds)
 
 
 def _family(pid: int) -> list[int]:

@@ -98,6 +98,9 @@ public final class FlinkNexmark {
 
     @Override
     public void deserialize(ConsumerRecord<byte[], byte[]> record, Collector<RowData> out) throws IOException {
+      if (decoder == null) {
+        Job.logReading(record);
+      }
       byte[] data = record.value();
       decoder = DecoderFactory.get().binaryDecoder(data, FRAME, data.length - FRAME, decoder);
       out.collect(

@@ -79,6 +79,9 @@ public final class FlinkSensors {
 
     @Override
     public void deserialize(ConsumerRecord<byte[], byte[]> record, Collector<SensorReading> out) throws IOException {
+      if (decoder == null) {
+        Job.logReading(record);
+      }
       byte[] data = record.value();
       decoder = DecoderFactory.get().binaryDecoder(data, FRAME, data.length - FRAME, decoder);
       SensorReading reading = new SensorReading();

@@ -4,6 +4,7 @@ import org.apache.flink.connector.kafka.source.KafkaSource;
 import org.apache.flink.connector.kafka.source.KafkaSourceBuilder;
 import org.apache.flink.connector.kafka.source.enumerator.initializer.OffsetsInitializer;
 import org.apache.flink.streaming.api.environment.StreamExecutionEnvironment;
+import org.apache.kafka.clients.consumer.ConsumerRecord;
 
 /** The first arguments of a Flink job from Kafka into Cassandra, and the set-up that follows from them. */
 record Job(
@@ -38,6 +39,11 @@ record Job(
     environment.enableCheckpointing(checkpointMillis);
     environment.getConfig().enableObjectReuse();
     return environment;
+  }
+
+  /** Tells the benchmark that the job has started: call it for the first record. */
+  static void logReading(ConsumerRecord<?, ?> record) {
+    System.out.println(record.topic() + ": reading [" + record.partition() + "]");
   }
 
   <T> KafkaSourceBuilder<T> source() {
