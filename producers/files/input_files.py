@@ -29,7 +29,7 @@ import zstandard
 from fluvial.producers.files.source_files import ImportFileError
 
 MAX_NESTING = 4
-# What the libraries raise for damaged data. lz4 raises a RuntimeError.
+# What the libraries raise for damaged data. lz4 raises a RuntimeError, and so does zipfile for passwords and unknown methods.
 DAMAGE_ERRORS = (EOFError, OSError, RuntimeError, zlib.error, lzma.LZMAError, zstandard.ZstdError, zipfile.BadZipFile)
 
 _HIVE_NULL = "__HIVE_DEFAULT_PARTITION__"
@@ -193,7 +193,7 @@ class InputFile:
         """
         try:
             return Content(self.open_stored())
-        except (*DAMAGE_ERRORS, NotImplementedError) as error:
+        except DAMAGE_ERRORS as error:
             hint = "unpack the archive, and import its files" if self.member else "check the file and its permissions"
             raise ImportFileError(f"{self.path} cannot be read: {error}", hint=hint) from None
 
@@ -284,7 +284,7 @@ def _unpack(file: InputFile, depth: int) -> Iterator[InputFile]:
         raise ImportFileError(f"{file.path}: archives are nested more than {MAX_NESTING} deep", hint=hint)
     try:
         members = {name: (size, opener) for name, size, opener in read_members(file)}
-    except (*DAMAGE_ERRORS, tarfile.TarError, NotImplementedError) as error:
+    except (*DAMAGE_ERRORS, tarfile.TarError) as error:
         raise ImportFileError(f"{file.path}: the archive cannot be read: {error}", hint=hint) from None
     if _WORKBOOK_PARTS & members.keys():
         yield file
@@ -336,7 +336,7 @@ def _7z_members(file: InputFile) -> Iterator[_Member]:
         with file.open_seekable() as stored, py7zr.SevenZipFile(stored) as archive:
             archive.extractall(folder.path)  # noqa: S202 - py7zr rejects paths outside of the folder
     except py7zr.PasswordRequired:
-        raise NotImplementedError("it has a password") from None
+        raise ImportFileError(f"{file.path} has a password", hint="unpack it, and import its files") from None
     except py7zr.exceptions.ArchiveError as error:
         raise EOFError(str(error)) from None
 

@@ -120,6 +120,13 @@ def test_truncated_archive_is_refused(command: ImportCommand, pack: Callable[[Ma
     assert "the archive cannot be read" in command.error("export").message
 
 
+def test_archive_with_a_password_is_refused(command: ImportCommand) -> None:
+    with py7zr.SevenZipFile("export", "w", password="secret") as archive:
+        archive.writestr(FIRST, "a.csv")
+    error = command.error("export")
+    assert (error.message, error.hint) == ("export has a password", "unpack it, and import its files")
+
+
 def test_folder_names_are_columns(command: ImportCommand) -> None:
     pq.write_to_dataset(TABLE.set_column(0, "sensor_id", [["a/1", "b"]]), "export", ["sensor_id", "metric"])
     Path("export/_SUCCESS").touch()
