@@ -5,6 +5,7 @@ There is no object per record; strings are spans of one byte buffer.
 
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
+from io import BytesIO
 
 import numpy as np
 from numpy.typing import NDArray
@@ -50,6 +51,8 @@ class Spans:
             return []
         low, end = self.start.min(), self.start + self.length
         text = self.buffer[low : end.max(initial=0)].tobytes()
+        if self.length.min() >= 0 and (self.start[1:] == end[:-1]).all():  # one after the other, as encoders write them
+            return list(map(BytesIO(text).read, self.length.tolist()))
         bounds = zip((self.start - low).tolist(), (end - low).tolist(), strict=True)
         return [text[a:b] if b >= a else None for a, b in bounds]
 

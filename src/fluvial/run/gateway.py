@@ -66,7 +66,10 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
         full_names = {validator.topic for validator in topics.values()}
         counted = await asyncio.to_thread(partition_counts, settings.kafka, full_names)
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
-        async with traced(settings.traces, "gateway") as tracing, Publisher(settings.kafka) as publisher:
+        async with (
+            traced(settings.traces, "gateway") as tracing,
+            Publisher(settings.kafka, reports="failures") as publisher,
+        ):
             ingest = IngestService(
                 publisher,
                 topics,

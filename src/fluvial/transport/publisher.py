@@ -13,7 +13,7 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaException, Message, Producer
@@ -37,6 +37,8 @@ LINGER_MS = 20
 CHUNK_RECORDS = 5_000
 DRAIN_SECONDS = 10.0
 POLL_SECONDS = 0.005
+
+DeliveryCallback = Callable[[KafkaError | None, Message], None]
 
 
 class ProducerRecord(NamedTuple):
@@ -160,6 +162,12 @@ class DeliveryChunk:
         if self.reports + self.refused == self.records:
             self.settle(self)
 
+    def acknowledge_rest(self) -> None:
+        """Count the records that were neither reported nor rejected as acknowledged; see `FailureCallback`."""
+        if not self.complete:
+            self.reports = self.records - self.refused
+            self.settle(self)
+
     def refuse(self, records: int, error: str) -> None:
         """Count records that the producer rejected; called at most once."""
         self.error = self.error or error
@@ -167,6 +175,26 @@ class DeliveryChunk:
         self.on_failure(self)
         if self.complete:
             self.settle(self)
+
+
+class FailureCallback:
+    """The delivery callback of a chunk, for a producer that only reports failures.
+
+    The producer must keep a reference to it for each record that can still fail. So when it is deleted, all records that have
+    not failed are acknowledged.
+    """
+
+    __slots__ = ("_chunk",)
+
+    def __init__(self, chunk: DeliveryChunk) -> None:
+        self._chunk = chunk
+
+    def __call__(self, error: KafkaError | None, message: Message) -> None:
+        """Count a record that has failed."""
+        self._chunk.reported(error, message)
+
+    def __del__(self) -> None:
+        self._chunk.acknowledge_rest()
 
 
 class Publisher:
@@ -180,6 +208,9 @@ class Publisher:
     ``gapless``: after a record has failed, no later one reaches the log. Everything that is still queued fails as well, and the
     publisher is `fatal`. This is for records whose order matters to their readers.
 
+    With ``reports="failures"``, no Python object is created for an acknowledged record, which saves about a quarter of the CPU
+    time. `Delivery.broker_ms` then stays None.
+
     Raises:
         PublishError: on leaving, if a record was not acknowledged and its `Delivery` was not awaited.
     """
@@ -192,7 +223,9 @@ class Publisher:
         gapless: bool = False,
         timeout_seconds: float = TIMEOUT_SECONDS,
         linger_ms: int = LINGER_MS,
+        reports: Literal["all", "failures"] = "all",
     ) -> None:
+        self._reports_all = reports == "all"
         self._gapless = gapless
         self._max_record_bytes = kafka.max_request_bytes - RECORD_OVERHEAD_BYTES
         self._timeout_seconds = timeout_seconds
@@ -214,6 +247,7 @@ class Publisher:
             # Never reached: `publish` waits for capacity first, because a full queue would let later records overtake.
             "queue.buffering.max.messages": 2 * max_in_flight + CHUNK_RECORDS,
             "queue.buffering.max.kbytes": (4 * MAX_IN_FLIGHT_BYTES) >> 10,
+            "delivery.report.only.error": not self._reports_all,
             "error_cb": self._on_error,
         }
         self._fatal: str | None = None
@@ -360,8 +394,10 @@ class Publisher:
             chunk.refuse(chunk.records, self._fatal)
             return
         self._unacknowledged.add(chunk)
+        # This reference keeps a `FailureCallback` alive until the rejected records are counted.
+        callback = chunk.reported if self._reports_all else FailureCallback(chunk)
         try:
-            refused = send(chunk, *args)
+            refused = send(callback, *args)
         except BaseException as e:  # noqa: BLE001 — the delivery must report any error
             chunk.refuse(chunk.records, repr(e))
         else:
@@ -370,7 +406,7 @@ class Publisher:
 
     def _send(
         self,
-        chunk: DeliveryChunk,
+        callback: DeliveryCallback,
         topic: str,
         keys: Spans | None,
         values: Spans,
@@ -382,7 +418,7 @@ class Publisher:
             # librdkafka's call for batches does not support timestamps.
             names = [None] * len(texts) if keys is None else keys.tolist()
             rows = zip(names, texts, timestamps.tolist(), strict=True)
-            return self._send_records(chunk, topic, (ProducerRecord(k, v, (), partition, t) for k, v, t in rows))
+            return self._send_records(callback, topic, (ProducerRecord(k, v, (), partition, t) for k, v, t in rows))
         messages: list[dict[str, Any]]
         if keys is None:
             messages = [{"value": v} for v in texts]
@@ -392,10 +428,10 @@ class Publisher:
         if self._gapless and (largest := _largest(keys, values)) > self._max_record_bytes:
             # librdkafka would drop only this record, and send the later ones.
             return [f"a record of {largest} bytes is too large"] * len(texts)
-        sent = self._producer.produce_batch(topic, messages, partition=at, on_delivery=chunk.reported)
+        sent = self._producer.produce_batch(topic, messages, partition=at, on_delivery=callback)
         return [m["_error"] for m in messages if "_error" in m] if sent < len(messages) else []
 
-    def _send_records(self, chunk: DeliveryChunk, topic: str, records: Iterable[ProducerRecord]) -> list[Any]:
+    def _send_records(self, callback: DeliveryCallback, topic: str, records: Iterable[ProducerRecord]) -> list[Any]:
         refused: list[Any] = []
         for r in records:
             if refused and self._gapless:
@@ -409,10 +445,10 @@ class Publisher:
                     partition=-1 if r.partition is None else r.partition,
                     timestamp=r.timestamp or 0,
                     headers=list(r.headers),
-                    on_delivery=chunk.reported,
+                    on_delivery=callback,
                 )
             except (KafkaException, BufferError, ValueError, TypeError) as e:
-                refused.append(e)
+                refused.append(str(e))  # the exception's traceback would keep the callback alive
         return refused
 
     def _settle_soon(self, chunk: DeliveryChunk) -> None:
@@ -472,7 +508,7 @@ class Publisher:
 
 
 def _size(spans: Spans) -> int:
-    return int(spans.length.clip(0).sum())
+    return int(np.maximum(spans.length, 0).sum())
 
 
 def _largest(keys: Spans | None, values: Spans) -> int:
