@@ -17,12 +17,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
+import aiohttp
 import fastavro
 import grpc
 import httpx
 from confluent_kafka.admin import AdminClient, NewTopic
 from imports import Measured
 from measured_gateway import EVENT, GRPC_PORT, HTTP_PORT, SCHEMA_ID
+from releases import THIS_RELEASE
 
 from fluvial.avro.schema import load_schema
 from fluvial.schemas import ingest_pb2 as pb
@@ -34,39 +36,40 @@ BATCH = 500
 PARTITIONS = 4
 CONCURRENCY = 32
 WARM_UP_BATCHES = 60
-BATCHES = {"avro": 2_000, "typed": 800, "ndjson": 500, "baseline": 60}
+BATCHES = {"avro": 2_000, "typed": 800, "ndjson": 1_000, "baseline": 60}
 HERE = Path(__file__).resolve().parent
 
 Send = Callable[[int], Awaitable[list[float]]]
 
 
-def measure_avro(settings: Settings) -> Measured:
+def measure_avro(settings: Settings, python: str = sys.executable) -> Measured:
     """gRPC, batches of Avro data."""
-    return asyncio.run(_measure(settings, "avro"))
+    return asyncio.run(_measure(settings, "avro", python))
 
 
-def measure_typed(settings: Settings) -> Measured:
+def measure_typed(settings: Settings, python: str = sys.executable) -> Measured:
     """gRPC, typed messages."""
-    return asyncio.run(_measure(settings, "typed"))
+    return asyncio.run(_measure(settings, "typed", python))
 
 
-def measure_ndjson(settings: Settings) -> Measured:
+def measure_ndjson(settings: Settings, python: str = sys.executable) -> Measured:
     """HTTP, NDJSON."""
-    return asyncio.run(_measure(settings, "ndjson"))
+    return asyncio.run(_measure(settings, "ndjson", python))
 
 
 def measure_baseline(settings: Settings) -> Measured:
     """HTTP, one produce per event."""
-    return asyncio.run(_measure(settings, "baseline"))
+    return asyncio.run(_measure(settings, "baseline", sys.executable))
 
 
-async def _measure(settings: Settings, kind: str) -> Measured:
+async def _measure(settings: Settings, kind: str, python: str) -> Measured:
+    """``python`` is the interpreter of the measured release."""
     topic = f"bench-gateway-{uuid.uuid4().hex[:8]}"
     admin = AdminClient(librdkafka_config(settings.kafka))
     admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result()
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, {cores[-1]})
-    server = _start_server(settings, topic, kind, cores[0])
+    server = _start_server(python, settings, topic, kind, cores[0])
     try:
         await _wait_until_ready(server)
         async with _sender(kind, topic) as send:
@@ -87,10 +90,10 @@ async def _measure(settings: Settings, kind: str) -> Measured:
     return Measured(f"gateway-{kind}", BATCHES[kind] * BATCH, seconds, cpu_seconds, peak, note)
 
 
-def _start_server(settings: Settings, topic: str, kind: str, core: int) -> subprocess.Popen[bytes]:
+def _start_server(python: str, settings: Settings, topic: str, kind: str, core: int) -> subprocess.Popen[bytes]:
     script = str(HERE / "measured_gateway.py")
-    command = [sys.executable, script, settings.model_dump_json(), topic, kind, str(core)]
-    return subprocess.Popen(command, stdout=subprocess.DEVNULL)
+    command = [python, script, settings.model_dump_json(exclude_defaults=True), topic, kind, str(core)]
+    return subprocess.Popen(command, stdout=subprocess.DEVNULL, env=THIS_RELEASE.environment(Settings()))
 
 
 @asynccontextmanager
@@ -106,8 +109,8 @@ async def _sender(kind: str, topic: str) -> AsyncIterator[Send]:
 
             yield _concurrently(call)
         return
-    limits = httpx.Limits(max_connections=CONCURRENCY)
-    async with httpx.AsyncClient(timeout=60, limits=limits) as http:
+    # httpx takes more CPU time per request than the gateway.
+    async with aiohttp.ClientSession() as http:
         body = "".join(json.dumps(e) + "\n" for e in _readings()).encode()
         url, headers = (
             f"http://127.0.0.1:{HTTP_PORT}/v1/topics/{topic}/events",
@@ -115,8 +118,9 @@ async def _sender(kind: str, topic: str) -> AsyncIterator[Send]:
         )
 
         async def post() -> None:
-            response = await http.post(url, content=body, headers=headers)
-            assert response.json()["accepted"] == BATCH, response.text
+            async with http.post(url, data=body, headers=headers) as response:
+                result = await response.json()
+            assert result["accepted"] == BATCH, result
 
         yield _concurrently(post)
 

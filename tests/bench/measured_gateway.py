@@ -1,6 +1,7 @@
 """The gateway that `gateway.py` measures, or the baseline: SETTINGS TOPIC KIND CORE."""
 
 import asyncio
+import inspect
 import os
 import sys
 
@@ -13,9 +14,14 @@ async def gateway(settings_json: str, topic: str) -> None:
     """Serve gRPC and HTTP without authentication."""
     import uvicorn
 
-    from fluvial.avro.decoder import Decoder
-    from fluvial.avro.encoder import Encoder
-    from fluvial.avro.schema import StaticSchemas, load_schema
+    try:
+        from fluvial.avro.decoder import Decoder
+        from fluvial.avro.encoder import Encoder
+        from fluvial.avro.schema import StaticSchemas, load_schema
+    except ImportError:  # an older release is measured
+        from fluvial.schemas.avro import StaticSchemas, load_schema
+        from fluvial.schemas.decoder import Decoder
+        from fluvial.schemas.encoder import Encoder
     from fluvial.producers.gateway.grpc_service import grpc_server
     from fluvial.producers.gateway.http_app import http_app
     from fluvial.producers.gateway.ingest import IngestService
@@ -35,7 +41,8 @@ async def gateway(settings_json: str, topic: str) -> None:
     async def ready() -> str | None:
         return None
 
-    async with Publisher(settings.kafka) as publisher:
+    options = {"reports": "failures"} if "reports" in inspect.signature(Publisher).parameters else {}
+    async with Publisher(settings.kafka, **options) as publisher:
         service = IngestService(
             publisher, {topic: validator}, max_in_flight=limits.max_in_flight,
             max_in_flight_bytes=limits.max_in_flight_bytes, ack_timeout_seconds=limits.ack_timeout_seconds,
