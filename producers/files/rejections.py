@@ -74,7 +74,7 @@ class InvalidRows:
 
     def bad_rows(self) -> I64:
         """Return the numbers of the invalid rows, ascending."""
-        return np.flatnonzero(self._code >= 0)
+        return (self._code >= 0).nonzero()[0]
 
     def row(self, row: int) -> InvalidRow:
         """Return why a row is invalid."""

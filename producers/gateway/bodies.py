@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any
 
 import cramjam
+import numpy as np
 import pyarrow as pa
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
@@ -175,7 +176,7 @@ def _parse_json(body: bytes) -> ParsedBody:
 
 
 def _parse_ndjson(body: bytes) -> ParsedBody:
-    lines = body.count(b"\n") + (not body.endswith(b"\n"))
+    lines = int(np.count_nonzero(np.frombuffer(body, np.uint8) == ord("\n"))) + (not body.endswith(b"\n"))
     if lines < SMALL_BATCH_EVENTS:
         lines = sum(1 for line in body.split(b"\n") if line.strip())
 

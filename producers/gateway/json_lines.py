@@ -53,7 +53,7 @@ class JsonLinesReader:
         """
         if len(body) > MAX_BODY_BYTES or not _is_utf8(body):
             return None
-        data = np.frombuffer(bytearray(body) + b"\n", np.uint8)
+        data = np.frombuffer(bytearray().join((body, b"\n")), np.uint8)
         cells, names = self._empty_cells(data), self._names
         lines = scan_lines(data, names.buffer, names.start, names.length, self._types, cells)
         if lines == OTHER:
@@ -116,6 +116,6 @@ def _to_doubles(numbers: Spans) -> F64:
     except pa.ArrowInvalid:
         raise _UnusualValueError from None
     doubles: F64 = (array.fill_null(0.0) if array.null_count else array).to_numpy(zero_copy_only=False, writable=True)
-    if not np.isfinite(doubles).all():
+    if np.count_nonzero(np.isinf(doubles)):
         raise _UnusualValueError
     return doubles

@@ -233,15 +233,12 @@ class EventValidator:
         n = len(columns[self.key])
         invalid = invalid or InvalidRows(n)
         self._check(columns, invalid, now_ms, prefix)
-        good = invalid.good
-        if not good.all():
-            rows = np.flatnonzero(good)
+        rows = invalid.good.nonzero()[0]
+        if len(rows) < n:
             columns = {name: take(c, rows) for name, c in columns.items()}
         columns = self._privacy.apply(with_normal_hashtags(columns), self.fields)
         keys = as_key_text(columns[self.key])
-        return self._reject_oversized(
-            keys, self._encoder.encode(columns), _rejected_events(invalid), np.flatnonzero(good)
-        )
+        return self._reject_oversized(keys, self._encoder.encode(columns), _rejected_events(invalid), rows)
 
     def from_framed(self, values: Spans, now_ms: int, *, prefix: str = "") -> ValidatedBatch:
         """Validate n events in Confluent framing, with any writer schema.
@@ -263,9 +260,10 @@ class EventValidator:
         if self._privacy.changes or with_normal_hashtags(events.columns) is not events.columns:
             return self.from_columns(events.columns, now_ms, invalid, prefix=prefix)
         self._check(events.columns, invalid, now_ms, prefix)
-        rows = np.flatnonzero(invalid.good)
-        keys = as_key_text(events.columns[self.key])
-        return self._reject_oversized(keys.take(rows), values.take(rows), _rejected_events(invalid), rows)
+        rows, keys = invalid.good.nonzero()[0], as_key_text(events.columns[self.key])
+        if len(rows) < n:
+            keys, values = keys.take(rows), values.take(rows)
+        return self._reject_oversized(keys, values, _rejected_events(invalid), rows)
 
     def _check(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int, prefix: str) -> None:
         for name in self._not_empty:
@@ -279,21 +277,19 @@ class EventValidator:
                 invalid.mark(column.valid & ~np.isfinite(column.values), f"{name}: not a finite number")
         time = columns[self.time_field]
         assert isinstance(time, Longs)
-        invalid.mark(time.valid & (time.values < EARLIEST_MS), f"{self.time_field}: before the year 1")
-        unset = time.valid & (time.values >= UNSET_CLOCK_MS.start) & (time.values < UNSET_CLOCK_MS.stop)
-        invalid.mark(unset, f"{self.time_field}: {UNSET_CLOCK}")
+        if np.count_nonzero(time.values < UNSET_CLOCK_MS.stop):
+            invalid.mark(time.valid & (time.values < EARLIEST_MS), f"{self.time_field}: before the year 1")
+            unset = time.valid & (time.values >= UNSET_CLOCK_MS.start) & (time.values < UNSET_CLOCK_MS.stop)
+            invalid.mark(unset, f"{self.time_field}: {UNSET_CLOCK}")
         ahead = time.values > now_ms + self._max_ahead_ms
-        if ahead.any():
-            invalid.mark(
-                ahead, f"{self.time_field}: more than {self._max_ahead_ms // 1000} s ahead of the gateway's clock"
-            )
+        invalid.mark(ahead, f"{self.time_field}: more than {self._max_ahead_ms // 1000} s ahead of the gateway's clock")
         if prefix:
             keys = as_key_text(columns[self.key])
             invalid.mark(~_starts_with(keys, prefix.encode()), f"{self.key}: this API key may only publish {prefix}…")
 
     def _reject_oversized(self, keys: Spans, values: Spans, rejected: list[RejectedEvent], rows: I64) -> ValidatedBatch:
         large = values.length > MAX_EVENT_BYTES
-        if large.any():
+        if np.count_nonzero(large):
             rejected += [RejectedEvent(int(rows[i]), "too-large", "larger than 900 kB") for i in np.flatnonzero(large)]
             keys, values = keys.take(~large), values.take(~large)
         return ValidatedBatch(self.topic, keys, values, tuple(sorted(rejected, key=lambda r: r.index)))

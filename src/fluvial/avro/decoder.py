@@ -198,9 +198,8 @@ _FRAME_ERRORS = {
 def _distinct(ids: I64) -> list[int]:
     if len(ids) == 0:
         return []
-    low, high = int(ids.min()), int(ids.max())
-    if low == high:
-        return [low]
+    if not np.count_nonzero(ids != ids[0]):
+        return [int(ids[0])]
     distinct: list[int] = np.unique(ids).tolist()
     return distinct
 
@@ -209,7 +208,8 @@ def _run_kernel(
     layout: ColumnLayout, snapshot: _Snapshot, value: Spans, frame: int, entry: I64
 ) -> tuple[dict[str, Column], U8, I64]:
     n = len(value)
-    n_spans, n_strings, n_double_lists = (layout.count(kind) for kind in ("span", "strings", "doubles"))
+    kinds = [c.kind for c in layout.columns]
+    n_spans, n_strings, n_double_lists = kinds.count("span"), kinds.count("strings"), kinds.count("doubles")
     buffer = value.buffer
     constants_at = np.full(n_spans + n_strings, len(buffer), np.int64)
     for c in layout.columns:
@@ -220,8 +220,8 @@ def _run_kernel(
     room = 4 * n + 64
     out = kernel.new_columns(
         n,
-        longs=layout.count("long"),
-        doubles=layout.count("double"),
+        longs=kinds.count("long"),
+        doubles=kinds.count("double"),
         spans=n_spans,
         strings=n_strings,
         double_lists=n_double_lists,

@@ -239,10 +239,6 @@ class ColumnLayout:
 
     columns: tuple[ColumnSpec, ...]
 
-    def count(self, kind: Kind) -> int:
-        """Return the number of columns of one kind."""
-        return sum(c.kind == kind for c in self.columns)
-
 
 def column_layout(record: AvroType) -> ColumnLayout:
     """Map the fields of a record to columns.

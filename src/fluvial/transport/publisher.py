@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
+from itertools import repeat
 from types import TracebackType
 from typing import Any, Literal, NamedTuple
 
@@ -208,8 +209,8 @@ class Publisher:
     ``gapless``: after a record has failed, no later one reaches the log. Everything that is still queued fails as well, and the
     publisher is `fatal`. This is for records whose order matters to their readers.
 
-    With ``reports="failures"``, no Python object is created for an acknowledged record, which saves about a quarter of the CPU
-    time. `Delivery.broker_ms` then stays None.
+    With ``reports="failures"``, no Python object is created for an acknowledged record, which saves CPU time.
+    `Delivery.broker_ms` then stays None.
 
     Raises:
         PublishError: on leaving, if a record was not acknowledged and its `Delivery` was not awaited.
@@ -304,7 +305,7 @@ class Publisher:
         """Pass n records to the producer, waiting only for capacity; records of one partition keep their order.
 
         ``keys`` and ``values`` have n spans each (length −1 is null), ``timestamps`` n epoch milliseconds (then
-        the records are sent one by one, about three times slower).
+        sending takes several times as long).
 
         Raises:
             PublishError: the publisher is `fatal`, so nothing more can be published.
@@ -414,22 +415,24 @@ class Publisher:
         timestamps: I64 | None,
     ) -> list[Any]:
         texts = values.tolist()
+        names = [None] * len(texts) if keys is None else keys.tolist()
         if timestamps is not None:
-            # librdkafka's call for batches does not support timestamps.
-            names = [None] * len(texts) if keys is None else keys.tolist()
             rows = zip(names, texts, timestamps.tolist(), strict=True)
             return self._send_records(callback, topic, (ProducerRecord(k, v, (), partition, t) for k, v, t in rows))
-        messages: list[dict[str, Any]]
-        if keys is None:
-            messages = [{"value": v} for v in texts]
-        else:
-            messages = [{"key": k, "value": v} for k, v in zip(keys.tolist(), texts, strict=True)]
-        at = -1 if partition is None else partition
         if self._gapless and (largest := _largest(keys, values)) > self._max_record_bytes:
             # librdkafka would drop only this record, and send the later ones.
             return [f"a record of {largest} bytes is too large"] * len(texts)
-        sent = self._producer.produce_batch(topic, messages, partition=at, on_delivery=callback)
-        return [m["_error"] for m in messages if "_error" in m] if sent < len(messages) else []
+        # No Python code runs per record. `produce_batch` takes almost twice as long, because it needs a dict for each.
+        at = -1 if partition is None else partition
+        calls = map(self._producer.produce, repeat(topic), texts, names, repeat(at), repeat(callback))
+        refused: list[Any] = []
+        while True:
+            try:
+                deque(calls, maxlen=0)
+            except KafkaException as e:  # `calls` continues with the next record
+                refused.append(KafkaError(e.args[0].code()))
+            else:
+                return refused
 
     def _send_records(self, callback: DeliveryCallback, topic: str, records: Iterable[ProducerRecord]) -> list[Any]:
         refused: list[Any] = []
