@@ -394,6 +394,7 @@ class ReplayRun:
         self._side = side_name(self._pipeline.table.name, request.into) if request.into else ""
         self._bad = 0
         self._read_seconds = 0.0
+        self._has_read = asyncio.Event()
 
     async def run(self, *, dry: bool = False, resume: bool = False) -> ReplaySummary:
         """Run the replay. ``dry`` writes nothing, ``resume`` continues the newest unfinished replay.
@@ -431,18 +432,15 @@ class ReplayRun:
                     plan = await self._plan(source)
                     newer = new_run(plan, source.name, record.destination, generation)
                     record = await asyncio.to_thread(records.update, replace(newer, generation=record.generation))
+                scan = asyncio.create_task(self._scan(session, table, plan.span, record, spool, is_dry=dry))
+                stack.push_async_callback(_cancel, scan)
                 await self._read(plan, record, source, registry, spool)
             except ReplayError:
                 if not dry and not record.finished:  # there is nothing to resume
                     await asyncio.to_thread(records.update, replace(record, status=REFUSED))
                 raise
-            # Rows that the sink has not written yet may still change the table, so no row can be skipped as unchanged.
-            settled = dry or bool(self._side) or await self._wait_for_sink("first writes")
             self._report(ProgressStep("compare", f"with the rows of {table.name}"))
-            parts = scan_rows(session, table, plan.span)
-            while (present := await asyncio.to_thread(next, parts, None)) is not None:
-                check_table_generation(present, record)
-                spool.add_present(present)
+            settled = await scan
             destination = None if dry else await self._destination(stack, registry)
             merges_sessions = isinstance(p.window, Session) and not self._side
             writer = RowWriter(
@@ -523,6 +521,24 @@ class ReplayRun:
         for group in partition_groups(plan, record.finished, self._request.workers):
             await read_group(group)
         self._read_seconds = time.monotonic() - started
+        self._has_read.set()
+
+    async def _scan(
+        self, session: Any, table: QueryTable, span: WindowRange, record: ReplayRecord, spool: RowSpool, *, is_dry: bool
+    ) -> bool:
+        """Read the table's rows while the log is read. Return whether the sink had written all rows before."""
+        if isinstance(self._pipeline.window, Session):
+            # Only sessions that are in the table by then can be deleted as parts of longer ones.
+            await self._has_read.wait()
+        # Rows that the sink has not written yet may still change the table, so no row can be skipped as unchanged.
+        is_settled = is_dry or bool(self._side) or await self._wait_for_sink("first writes")
+        parts = scan_rows(session, table, span)
+        while (present := await asyncio.to_thread(next, parts, None)) is not None:
+            check_table_generation(present, record)
+            spool.add_present(present)
+            if self._has_read.is_set():
+                spool.assign_present()  # now, while Cassandra reads the next rows
+        return is_settled
 
     async def _destination(self, stack: AsyncExitStack, registry: Registry) -> Destination:
         s, p = self._settings, self._pipeline
@@ -541,6 +557,11 @@ class ReplayRun:
         left = progress.total - progress.done
         text = f"{progress.per_second:,.0f} records/s, {left:,} to go, {format_duration(progress.eta_seconds)} left"
         self._report(ProgressStep("read", text if left else "ready: all records", progress.done, progress.total))
+
+
+async def _cancel(task: "asyncio.Task[Any]") -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
 
 
 def new_run(plan: ReplayPlan, origin: str, destination: str, worker_generation: int) -> ReplayRecord:

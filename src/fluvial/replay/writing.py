@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import date, datetime
+from itertools import islice
 from tempfile import SpooledTemporaryFile
 from typing import Any, Protocol
 
@@ -20,7 +21,7 @@ from confluent_kafka.admin import AdminClient
 
 from fluvial.arrow import arrow_array
 from fluvial.arrow_columns import column_to_arrow, spans_from_arrow
-from fluvial.cassandra import DRIVER_ERRORS
+from fluvial.cassandra import DRIVER_ERRORS, max_in_values
 from fluvial.columns import longs, repeat_text
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.pipelines import Pipeline
@@ -43,7 +44,10 @@ from fluvial.transport.admin import GroupProgress, admin_client, group_members
 
 PROVENANCE = ("generation", "source_partition", "source_offset")
 PAGE_ROWS = 5_000
-AHEAD = 64
+# A request costs the driver and the node more than the rows of a small partition. The node reads the partitions of one request
+# in turn, within one timeout.
+PARTITIONS_PER_REQUEST = 25
+AHEAD = 16
 BATCH_ROWS = 50_000
 # Above this size, the rows of a replay wait in a temporary file.
 SPOOL_BYTES = 64 << 20
@@ -71,8 +75,8 @@ def read_rows(session: Any, table: QueryTable, span: WindowRange) -> pa.Table:
 def scan_rows(session: Any, table: QueryTable, span: WindowRange) -> Iterator[pa.Table]:
     """Yield, in one or more parts, the rows whose time (first clustering column) is in a span; see `plain_table` for the types.
 
-    Blocking. Lists the table's partitions, then reads those with matching time buckets, `AHEAD` at a time. Of a table of latest
-    events, all rows are yielded: a key's row can be from before or after the span.
+    Blocking. Lists the table's partitions, then reads those with matching time buckets, several per request. Of a table of
+    latest events, all rows are yielded: a key's row can be from before or after the span.
 
     Raises:
         QueryError: Cassandra does not answer.
@@ -90,19 +94,35 @@ def scan_rows(session: Any, table: QueryTable, span: WindowRange) -> Iterator[pa
             scan = pages_ahead(lambda _: execute_raw(session, everything), [()], 1)
             yield from _decoded_parts(list(table.columns), (page for _, pages in scan for page in pages))
             return
-        found = session.execute(SimpleStatement(f"SELECT DISTINCT {shown} FROM {name}", fetch_size=PAGE_ROWS))  # noqa: S608
+        listed = session.execute(SimpleStatement(f"SELECT DISTINCT {shown} FROM {name}", fetch_size=PAGE_ROWS))  # noqa: S608
         first, last = _bucket_of(span.begin, table.bucket), _bucket_of(span.end - 1, table.bucket)
-        wanted = (key for key in found if first <= key[-1].date() <= last)
-        where = " AND ".join(f"{protect_name(c)} = ?" for c in partition_key)
+        keys = (key for key in listed if first <= key[-1].date() <= last)
+        groups = group_keys(keys, min(PARTITIONS_PER_REQUEST, max_in_values(session)))
+        where = " AND ".join(f"{protect_name(c)} IN ?" for c in partition_key)
         statement = session.prepare(f"{select} WHERE {where} AND {time} >= ? AND {time} < ?")
         statement.fetch_size = PAGE_ROWS
         bounds = _naive(span.begin), _naive(span.end)
-        pages = pages_ahead(lambda a: execute_raw(session, statement.bind((*a, *bounds))), wanted, AHEAD)
-        yield from _decoded_parts([(n, kinds[n]) for n in columns], (page for _, found in pages for page in found))
+        results = pages_ahead(lambda group: execute_raw(session, statement.bind((*group, *bounds))), groups, AHEAD)
+        yield from _decoded_parts([(n, kinds[n]) for n in columns], (page for _, pages in results for page in pages))
     except DRIVER_ERRORS as e:
         raise QueryError(
             f"cannot read {table.name}: {type(e).__name__}: {e}", hint="check Cassandra with `fluvial status`"
         ) from None
+
+
+def group_keys(keys: Iterable[Sequence[Any]], max_keys: int) -> Iterator[tuple[list[Any], ...]]:
+    """Yield groups of distinct keys that differ in one column, as the values of each column. `PAGE_ROWS` keys are in memory."""
+    remaining = iter(keys)
+    while page := [tuple(key) for key in islice(remaining, PAGE_ROWS)]:
+        distinct = [len(set(column)) for column in zip(*page, strict=True)]
+        varying = distinct.index(max(distinct))
+        groups: dict[tuple[Any, ...], list[Any]] = defaultdict(list)
+        for key in page:
+            groups[key[:varying] + key[varying + 1 :]].append(key[varying])
+        for others, values in groups.items():
+            lists = [[value] for value in others]
+            for first in range(0, len(values), max_keys):
+                yield (*lists[:varying], values[first : first + max_keys], *lists[varying:])
 
 
 def result_table(columns: Mapping[str, Column]) -> pa.Table:
@@ -357,7 +377,9 @@ class RowSpool:
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
-        self._file = SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115 — see `close`
+        self._file = _Pickles()
+        # Rows of the table whose partitions are not known yet.
+        self._unassigned = _Pickles()
         self._keys = Interner()
         # Keys get consecutive ids, so those of each partition are a range.
         self._key_ends: list[int] = []
@@ -367,8 +389,9 @@ class RowSpool:
         self.counts = ReplayCounts()
 
     def close(self) -> None:
-        """Delete the file."""
+        """Delete the files."""
         self._file.close()
+        self._unassigned.close()
 
     @property
     def partitions(self) -> list[int]:
@@ -391,45 +414,72 @@ class RowSpool:
                 hint="use --across-partitions to combine a key's events from all partitions",
             )
         self._key_ends.append(self._keys.count)
-        self._recomputed[partition] = self._store(rows.columns(generation))
+        self._recomputed[partition] = self._file.store(rows.columns(generation))
         self.counts += rows.counts
 
     def add_present(self, rows: pa.Table) -> None:
-        """Store rows of the table, after all recomputed ones. Their keys decide, because source partitions may change."""
+        """Store rows of the table, before or after the recomputed ones."""
         self._no_rows = rows.schema.empty_table()
-        if not len(rows):
-            return
+        if len(rows):
+            self._unassigned.store(rows)
+
+    def assign_present(self) -> None:
+        """Assign the rows of the table so far to partitions. All recomputed rows must have been added."""
+        for position in self._unassigned.positions:
+            self._assign(self._unassigned.load(position))
+        self._unassigned.clear()
+
+    def _assign(self, rows: pa.Table) -> None:
+        """Store rows of the table by partition. Their keys decide, because source partitions may change."""
         parts = [spans_from_arrow(rows[name].cast(pa.string()).fill_null("")) for name in self._pipeline.key]
         keys = joined(parts) if parts else repeat_text("", len(rows))
         partitions = self._partitions_of(keys)
         for p in np.unique(partitions).tolist():
-            self._present[p].append(self._store(rows.filter(partitions == p)))
+            self._present[p].append(self._file.store(rows.filter(partitions == p)))
 
     def load(self, partition: int) -> tuple[Columns, pa.Table]:
         """Return the recomputed rows of a partition, and the table's rows with its keys."""
-        present = pa.concat_tables([self._no_rows, *map(self._load, self._present[partition])])
-        return self._load(self._recomputed[partition]), present.combine_chunks()
+        self.assign_present()
+        present = pa.concat_tables([self._no_rows, *map(self._file.load, self._present[partition])])
+        return self._file.load(self._recomputed[partition]), present.combine_chunks()
 
     def other_rows(self) -> Iterator[pa.Table]:
         """Yield the table's rows with keys of no recomputed partition."""
-        return map(self._load, self._present[self._NONE])
+        self.assign_present()
+        return map(self._file.load, self._present[self._NONE])
 
     def _partitions_of(self, keys: Spans) -> I64:
         at = np.searchsorted(np.array(self._key_ends, np.int64), self._keys.ids([keys]), side="right")
         return np.array([*self._recomputed, self._NONE], np.int64)[at]
 
-    def _store(self, rows: object) -> int:
+
+class _Pickles:
+    """Objects in a temporary file, at their ``positions``."""
+
+    def __init__(self) -> None:
+        self._file = SpooledTemporaryFile(SPOOL_BYTES)  # noqa: SIM115 — see `close`
+        self.positions: list[int] = []
+
+    def close(self) -> None:
+        self._file.close()
+
+    def clear(self) -> None:
+        self._file.truncate(0)
+        self.positions = []
+
+    def store(self, rows: object) -> int:
         try:
             position = self._file.seek(0, os.SEEK_END)
-            pickle.dump(rows, self._file)
+            pickle.dump(rows, self._file, pickle.HIGHEST_PROTOCOL)
         except OSError as e:
             raise ReplayError(
                 f"cannot write the replay's temporary file: {e.strerror or e}",
                 hint="set TMPDIR to a directory with more space, or replay a shorter range",
             ) from None
+        self.positions.append(position)
         return position
 
-    def _load(self, position: int) -> Any:
+    def load(self, position: int) -> Any:
         self._file.seek(position)
         return pickle.load(self._file)  # noqa: S301 — written by this process, and the file has no name
 

@@ -5,6 +5,7 @@ from contextlib import closing
 from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
+from itertools import product
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -24,7 +25,7 @@ from fluvial.replay.records import ReplayError, ReplayRecord, ReplayRecords, hid
 from fluvial.replay.run import RangeReader, Throttle, partition_groups, unfinished_run
 from fluvial.replay.side_tables import SideTableComparison, side_name
 from fluvial.replay.sources import LogExtent
-from fluvial.replay.writing import RowSpool, check_table_generation, compare_rows, primary_key
+from fluvial.replay.writing import RowSpool, check_table_generation, compare_rows, group_keys, primary_key
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
 
@@ -205,16 +206,33 @@ def test_large_partitions_are_read_in_groups() -> None:
     assert list(partition_groups(planned(log, across_partitions=True), frozenset(), 2)) == [set(range(6))]
 
 
+@pytest.mark.parametrize(
+    ("keys", "requests"),
+    [
+        ([(sensor, metric, 1) for sensor in range(3_000) for metric in "ab"], 240),
+        ([("site", metric, 1) for metric in range(30)], 2),
+        ([(day,) for day in range(25)], 1),
+        ([(n, n, n) for n in range(7)], 7),
+        ([], 0),
+    ],
+)
+def test_groups_of_keys_select_each_partition_once(keys: list[tuple[Any, ...]], requests: int) -> None:
+    selections = [list(product(*group)) for group in group_keys(keys, 25)]
+    assert sorted(key for selected in selections for key in selected) == keys
+    assert len(selections) == requests
+    assert all(len(selected) <= 25 for selected in selections)
+
+
 def test_spool_assigns_rows_to_the_only_partition_of_their_key() -> None:
     def recomputed(*keys: str) -> Any:
         return SimpleNamespace(keys=lambda: spans_from_strings(keys), columns=lambda _: {}, counts=ReplayCounts())
 
     with closing(RowSpool(CATALOG.pipelines[0])) as spool:
+        spool.add_present(pa.table({"sensor_id": list("cxa"), "metric": ["m"] * 3}))
         for partition, keys in enumerate([("a|m", "b|m"), (), ("c|m",)]):
             spool.add_recomputed(partition, recomputed(*keys), 1)
         with pytest.raises(ReplayError, match=r"key c\|m has events in partitions 2 and 3"):
             spool.add_recomputed(3, recomputed("d|m", "c|m"), 1)
-        for sensors in ("cxa", "bca"):
-            spool.add_present(pa.table({"sensor_id": list(sensors), "metric": ["m"] * 3}))
+        spool.add_present(pa.table({"sensor_id": list("bca"), "metric": ["m"] * 3}))
         tables = [*(spool.load(p)[1] for p in spool.partitions), *spool.other_rows()]
     assert ["".join(t["sensor_id"].to_pylist()) for t in tables] == ["aba", "", "cc", "x"]
