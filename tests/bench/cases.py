@@ -18,6 +18,7 @@ import live
 import load
 import nexmark
 import processes
+import replay
 import visibility
 from bench import Bench, Result, result_of
 from releases import ENVIRONMENT, THIS_RELEASE
@@ -278,6 +279,7 @@ PEERS: Mapping[str, Case] = {
 PARTS: Mapping[str, Case] = {
     "import-csv": Case(import_csv, "import"),
     "import-parquet": Case(import_parquet, "import"),
+    "replay": Case(replay.measure_replay, "replay", has_releases=True, prepare=backfill.prepare),
     "gateway-typed": Case(gateway_typed, "gateway", has_releases=True),
     "gateway-mqtt": Case(gateway_mqtt, "gateway"),
     "gateway-baseline": Case(gateway_baseline, "gateway"),
