@@ -51,6 +51,8 @@ class RebuildProgress:
         self._stretches: Mapping[int, tuple[int, int]] | None = None
         # The number of late events when the operator had caught up.
         self._late_events: int | None = None
+        # The partitions in which the operator has caught up and has published all of its rows.
+        self._complete: set[int] = set()
 
     def poll(self) -> Backlog | None:
         """Return what is left; None if all steps have caught up.
@@ -69,6 +71,7 @@ class RebuildProgress:
     def skip(self) -> None:
         """Stop waiting for the operator of the last backlog."""
         self._pending, self._stretches, self._late_events = self._pending[1:], None, None
+        self._complete = set()
 
     def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
         if self._stretches is None:
@@ -80,7 +83,13 @@ class RebuildProgress:
             }
         reached = {state.partition: state.next_offset for state in deployed.current(operator, name)}
         checkpoints = deployed.checkpoints_of(topic)
-        done = sum(min(max(reached.get(p, first), first), end) - first for p, (first, end) in self._stretches.items())
+        done = 0
+        for partition, (first, end) in self._stretches.items():
+            offset = reached.get(partition, first)
+            # Old rows are deleted next, so the rows that a backlog holds back must have replaced theirs.
+            if offset >= end and not checkpoints[partition].ledger.get(operator, {}).get("holds_rows"):
+                self._complete.add(partition)
+            done += (end if partition in self._complete else min(max(offset, first), end - 1)) - first
         total = sum(end - first for first, end in self._stretches.values())
         ledger = Counter[str]()
         for partition in reached.keys() & checkpoints.keys():
