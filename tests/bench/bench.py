@@ -81,7 +81,7 @@ class Sizes:
     events: int = 5_000_000
     backfill_events: int = 10_000_000
     backfill_sensors: int = 10_000
-    live_series: Mapping[str, int] = field(default_factory=lambda: {"": 160_000})
+    live_series: Mapping[str, int] = field(default_factory=lambda: {"": 20_000})
     live_steps: int = 3
     nexmark_bids: int = 5_000_000
     flink_slots: tuple[int, ...] = (1, 2)

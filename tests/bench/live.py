@@ -32,11 +32,13 @@ from fluvial.transport.publisher import Publisher
 SAMPLED_SERIES = 300
 SEND_EVERY_MS = 100
 POLL_SECONDS = 0.25
-# Rows that are too late are awaited this long, so that the next step starts without a backlog.
-RECOVERY_SECONDS, RECOVERY_POLL_SECONDS = 90.0, 2.0
+# When a row is read, after it could be final. More polls would slow down a system that is close to its limit. Rows that are too
+# late are awaited too, so that the next step starts without a backlog.
+POLLS_SECONDS = (0.25, 0.5, 1.0, 1.4, 2.0, 2.8, 3.8, LIMIT_SECONDS - 0.2, 7.0, 10.0, 15.0, 22.0, 30.0, 45.0, 60.0)
+RECOVERY_SECONDS, RECOVERY_POLL_SECONDS = 40.0, 2.0
 START_SECONDS = 180.0
-# After a failed step, the next one starts when the system takes less than this share of a core.
-IDLE_SHARE = 0.3
+# A backlog is over when the system and Cassandra take less than this share of a core.
+IDLE_SHARE = 0.5
 # Series that only show that the system has started; enough for all partitions.
 PROBES = np.arange(64) * 4 + 36_000_000
 
@@ -116,39 +118,39 @@ class _Devices:
                 await asyncio.sleep(POLL_SECONDS)
 
     async def run_step(self, series: int) -> Step:
-        """Send the readings of a minute. If their rows are too late, also wait until the system has recovered."""
+        """Send the readings of a minute, and wait for the rows of a sample."""
         sample = np.random.default_rng(series).choice(series, min(SAMPLED_SERIES, series), replace=False)
         moments = list(zip(sample.tolist(), traffic.moments_ms(sample).tolist(), strict=True))
         by_moment = np.argsort(traffic.moments_ms(np.arange(series)), kind="stable")
         started, cpu_before = time.monotonic(), self._service.cpu_seconds()
         finals = asyncio.gather(*(self._wait_for_final_row(one, moment, started) for one, moment in moments))
         latest = asyncio.gather(*(self._age_of_latest(one, moment, started) for one, moment in moments))
-        await self._send_step(by_moment, started)
+        sender_delay = await self._send_step(by_moment, started)
         self._service.require_running()
         cpu_seconds = self._service.cpu_seconds() - cpu_before
-        step = Step(series, await finals, await latest, cpu_seconds, self._service.peak_mb())
+        step = Step(series, await finals, await latest, cpu_seconds, self._service.peak_mb(), sender_delay)
         self._step_start_ms, self._series = self._step_start_ms + MINUTE_MS, series
         return step
 
-    async def wait_until_idle(self) -> None:
-        """Return when the system has worked off its backlog, or after a limit."""
-        deadline = time.monotonic() + RECOVERY_SECONDS
-        while time.monotonic() < deadline:
-            before = self._service.cpu_seconds()
-            await asyncio.sleep(RECOVERY_POLL_SECONDS)
-            if self._service.cpu_seconds() - before < IDLE_SHARE * RECOVERY_POLL_SECONDS:
-                return
+    async def add_series(self, series: int) -> bool:
+        """Give each new series a reading in the window that the next step closes; return whether there are any."""
+        await self._send(np.arange(self._series, series), self._step_start_ms - 3 * SLOT_MS)
+        await self._publisher.flush()
+        return series > self._series
 
-    async def _send_step(self, by_moment: I64, started: float) -> None:
+    async def _send_step(self, by_moment: I64, started: float) -> float:
+        """Return by how many seconds the sending of a closing reading was delayed at most."""
+        delay = 0.0
         ends_ms = np.arange(SEND_EVERY_MS, SLOT_MS + 1, SEND_EVERY_MS)
         parts = np.split(by_moment, np.searchsorted(traffic.moments_ms(by_moment), ends_ms[:-1]))
         for slot in range(SLOTS_PER_STEP):
             for end_ms, series in zip(ends_ms.tolist(), parts, strict=True):
-                await _sleep_until(started + (slot * SLOT_MS + end_ms) / 1000)
-                if slot == 0:  # new series need a reading in the window that this step closes
-                    await self._send(series[series >= self._series], self._step_start_ms - 3 * SLOT_MS)
+                await _sleep_until(due := started + (slot * SLOT_MS + end_ms) / 1000)
+                if slot == CLOSING_SLOT:
+                    delay = max(delay, time.monotonic() - due)
                 await self._send(series, self._step_start_ms + slot * SLOT_MS)
         await self._publisher.flush()
+        return delay
 
     async def _send(self, series: I64, slot_start_ms: int) -> None:
         if len(series):
@@ -161,14 +163,11 @@ class _Devices:
         """Return the seconds from the moment at which the closing reading is due to be sent, until the row was read."""
         due = started + (CLOSING_SLOT * SLOT_MS + _sent_ms(moment_ms)) / 1000
         window_start_ms = self._step_start_ms - traffic.STEP_OFFSET_MS - MINUTE_MS
-        # The last poll in time is just before the limit.
-        waited = POLL_SECONDS / 2 + 0.1
-        while waited < RECOVERY_SECONDS:
-            await _sleep_until(due + waited)
-            if await self._rows.is_final(series, window_start_ms):
-                return time.monotonic() - due
-            step_seconds = POLL_SECONDS if waited < LIMIT_SECONDS else RECOVERY_POLL_SECONDS
-            waited = max(waited + step_seconds, time.monotonic() - due)
+        for waited in POLLS_SECONDS:
+            if time.monotonic() < due + 1.5 * waited:  # otherwise, a later poll is due
+                await _sleep_until(due + waited)
+                if await self._rows.is_final(series, window_start_ms):
+                    return time.monotonic() - due
         return math.inf
 
     async def _age_of_latest(self, series: int, moment_ms: int, started: float) -> float:
@@ -217,13 +216,25 @@ async def _run_steps(
         devices = _Devices(deployment, service, publisher, rows)
         await devices.wait_for_start()
         for _ in range(bench.sizes.live_steps):
-            if steps and not steps[-1].is_in_time:
-                await devices.wait_until_idle()
+            # New series cause work only once, such as their rows in the catalogue.
+            if await devices.add_series(series) or not steps[-1].is_in_time:
+                await _wait_until_idle(bench, service)
             with bench.server_usage() as servers:
                 steps.append(await devices.run_step(series))
             _report(steps[-1], servers, bench.echo)
             series = traffic.next_series(steps)
     return steps
+
+
+async def _wait_until_idle(bench: Bench, service: Service) -> None:
+    """Return when the system and Cassandra have worked off their backlog, or after a limit."""
+    deadline = time.monotonic() + RECOVERY_SECONDS
+    while time.monotonic() < deadline:
+        before = service.cpu_seconds()
+        with bench.server_usage() as servers:
+            await asyncio.sleep(RECOVERY_POLL_SECONDS)
+        if service.cpu_seconds() - before + servers["CPU seconds of Cassandra"] < IDLE_SHARE * RECOVERY_POLL_SECONDS:
+            return
 
 
 def _report(step: Step, servers: dict[str, float], echo: Callable[[str], None]) -> None:
@@ -232,5 +243,5 @@ def _report(step: Step, servers: dict[str, float], echo: Callable[[str], None]) 
         f"  {step.series:,} series: {'in time' if step.is_in_time else 'TOO LATE'}, median {median:.1f} s, p99 {p99:.1f} s; "
         f"sensor_latest outdated for {percentile(step.latest_seconds, 99):.0f} s; CPU seconds {step.cpu_seconds:.0f}, "
         f"Kafka {servers['CPU seconds of Kafka']:.0f}, Cassandra {servers['CPU seconds of Cassandra']:.0f}; "
-        f"{step.peak_mb:,.0f} MB"
+        f"{step.peak_mb:,.0f} MB; sender up to {step.sender_delay:.1f} s behind"
     )

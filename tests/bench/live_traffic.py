@@ -36,6 +36,7 @@ class Step:
         latest_seconds: how long the newest reading of each of them had waited for sensor_latest in the middle of the step.
         cpu_seconds: of the measured system.
         peak_mb: its memory.
+        sender_delay: the greatest part of ``final_seconds`` that passed before a reading was sent.
     """
 
     series: int
@@ -43,6 +44,7 @@ class Step:
     latest_seconds: Sequence[float]
     cpu_seconds: float
     peak_mb: float
+    sender_delay: float = 0.0
 
     @property
     def is_in_time(self) -> bool:
