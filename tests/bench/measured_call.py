@@ -4,6 +4,7 @@ import json
 import sys
 from dataclasses import asdict
 from importlib import import_module
+from pathlib import Path
 
 from processes import peak_mb
 
@@ -15,6 +16,7 @@ SECTIONS = {"queries": "cassandra", "sink": "cassandra"}
 
 def main(module: str, function: str, settings: str, *arguments: str) -> None:
     """Call the function, and add the peak memory, measured as for all other cases."""
+    sys.path.append(str(Path(__file__).resolve().parents[1]))  # some modules use tests/support
     parsed = Settings.model_validate_json(settings)
     section = SECTIONS.get(module)
     measured = getattr(import_module(module), function)(getattr(parsed, section) if section else parsed, *arguments)
