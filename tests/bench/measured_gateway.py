@@ -1,7 +1,6 @@
 """The gateway that `gateway.py` measures, or the baseline: SETTINGS TOPIC KIND CORE."""
 
 import asyncio
-import inspect
 import os
 import sys
 
@@ -41,8 +40,7 @@ async def gateway(settings_json: str, topic: str) -> None:
     async def ready() -> str | None:
         return None
 
-    options = {"reports": "failures"} if "reports" in inspect.signature(Publisher).parameters else {}
-    async with Publisher(settings.kafka, **options) as publisher:
+    async with Publisher(settings.kafka) as publisher:
         service = IngestService(
             publisher, {topic: validator}, max_in_flight=limits.max_in_flight,
             max_in_flight_bytes=limits.max_in_flight_bytes, ack_timeout_seconds=limits.ack_timeout_seconds,

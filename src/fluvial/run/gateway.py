@@ -68,7 +68,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
         async with (
             traced(settings.traces, "gateway") as tracing,
-            Publisher(settings.kafka, reports="failures") as publisher,
+            Publisher(settings.kafka) as publisher,
         ):
             ingest = IngestService(
                 publisher,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Generator, Iterable, Sequence
 from functools import partial
 from itertools import repeat
 from types import TracebackType
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaException, Message, Producer
@@ -163,12 +163,6 @@ class DeliveryChunk:
         if self.reports + self.refused == self.records:
             self.settle(self)
 
-    def acknowledge_rest(self) -> None:
-        """Count the records that were neither reported nor rejected as acknowledged; see `FailureCallback`."""
-        if not self.complete:
-            self.reports = self.records - self.refused
-            self.settle(self)
-
     def refuse(self, records: int, error: str) -> None:
         """Count records that the producer rejected; called at most once."""
         self.error = self.error or error
@@ -176,26 +170,6 @@ class DeliveryChunk:
         self.on_failure(self)
         if self.complete:
             self.settle(self)
-
-
-class FailureCallback:
-    """The delivery callback of a chunk, for a producer that only reports failures.
-
-    The producer must keep a reference to it for each record that can still fail. So when it is deleted, all records that have
-    not failed are acknowledged.
-    """
-
-    __slots__ = ("_chunk",)
-
-    def __init__(self, chunk: DeliveryChunk) -> None:
-        self._chunk = chunk
-
-    def __call__(self, error: KafkaError | None, message: Message) -> None:
-        """Count a record that has failed."""
-        self._chunk.reported(error, message)
-
-    def __del__(self) -> None:
-        self._chunk.acknowledge_rest()
 
 
 class Publisher:
@@ -209,9 +183,6 @@ class Publisher:
     ``gapless``: after a record has failed, no later one reaches the log. Everything that is still queued fails as well, and the
     publisher is `fatal`. This is for records whose order matters to their readers.
 
-    With ``reports="failures"``, no Python object is created for an acknowledged record, which saves CPU time.
-    `Delivery.broker_ms` then stays None.
-
     Raises:
         PublishError: on leaving, if a record was not acknowledged and its `Delivery` was not awaited.
     """
@@ -224,9 +195,7 @@ class Publisher:
         gapless: bool = False,
         timeout_seconds: float = TIMEOUT_SECONDS,
         linger_ms: int = LINGER_MS,
-        reports: Literal["all", "failures"] = "all",
     ) -> None:
-        self._reports_all = reports == "all"
         self._gapless = gapless
         self._max_record_bytes = kafka.max_request_bytes - RECORD_OVERHEAD_BYTES
         self._timeout_seconds = timeout_seconds
@@ -248,7 +217,6 @@ class Publisher:
             # Never reached: `publish` waits for capacity first, because a full queue would let later records overtake.
             "queue.buffering.max.messages": 2 * max_in_flight + CHUNK_RECORDS,
             "queue.buffering.max.kbytes": (4 * MAX_IN_FLIGHT_BYTES) >> 10,
-            "delivery.report.only.error": not self._reports_all,
             "error_cb": self._on_error,
         }
         self._fatal: str | None = None
@@ -395,10 +363,8 @@ class Publisher:
             chunk.refuse(chunk.records, self._fatal)
             return
         self._unacknowledged.add(chunk)
-        # This reference keeps a `FailureCallback` alive until the rejected records are counted.
-        callback = chunk.reported if self._reports_all else FailureCallback(chunk)
         try:
-            refused = send(callback, *args)
+            refused = send(chunk.reported, *args)
         except BaseException as e:  # noqa: BLE001 — the delivery must report any error
             chunk.refuse(chunk.records, repr(e))
         else:
@@ -451,7 +417,7 @@ class Publisher:
                     on_delivery=callback,
                 )
             except (KafkaException, BufferError, ValueError, TypeError) as e:
-                refused.append(str(e))  # the exception's traceback would keep the callback alive
+                refused.append(e)
         return refused
 
     def _settle_soon(self, chunk: DeliveryChunk) -> None:

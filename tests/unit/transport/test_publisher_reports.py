@@ -1,6 +1,5 @@
-"""A publisher that is only told about failures has the same outcomes as one that is told about every record."""
+"""A delivery reports exactly the records that were not acknowledged, and waits for all others."""
 
-import gc
 from collections.abc import AsyncIterator, Iterator
 
 import numpy as np
@@ -28,23 +27,17 @@ def kafka() -> Iterator[MockKafka]:
         yield cluster
 
 
-@pytest.fixture(params=["all", "failures"])
-async def publisher(kafka: MockKafka, request: pytest.FixtureRequest) -> AsyncIterator[Publisher]:
-    """Yield a publisher whose deliveries must end without the help of the garbage collector."""
-    gc.disable()
-    try:
-        async with Publisher(kafka.settings, reports=request.param, linger_ms=0) as publisher:
-            yield publisher
-            assert publisher.in_flight == 0
-    finally:
-        gc.enable()
+@pytest.fixture
+async def publisher(kafka: MockKafka) -> AsyncIterator[Publisher]:
+    async with Publisher(kafka.settings, linger_ms=0) as publisher:
+        yield publisher
+        assert publisher.in_flight == 0
 
 
 async def test_a_delivery_waits_for_its_last_partition(kafka: MockKafka, publisher: Publisher) -> None:
     kafka.take_away(TOPIC, 1)
     delivery = await publisher.publish(TOPIC, KEYS, KEYS)
     await (await publisher.publish(TOPIC, KEYS, KEYS, partition=0))
-    gc.collect()
     assert not delivery.future.done()
     assert publisher.in_flight == len(KEYS)
     kafka.give_back(TOPIC, 1)
@@ -71,13 +64,3 @@ async def test_records_that_the_producer_rejects_are_reported(publisher: Publish
     ):
         with pytest.raises(PublishError, match=f"1 of {len(values)} records .* too large"):
             await delivery
-
-
-async def test_records_that_expire_or_are_purged_are_not_acknowledged(kafka: MockKafka) -> None:
-    kafka.take_away(TOPIC, 1)
-    async with Publisher(kafka.settings, reports="failures", timeout_seconds=0.5) as publisher:
-        with pytest.raises(PublishError, match=r"20 of 20 records .* timed out"):
-            await (await publisher.publish(TOPIC, KEYS, KEYS, partition=1))
-    async with Publisher(kafka.settings, reports="failures", timeout_seconds=0.5, gapless=True) as publisher:
-        with pytest.raises(PublishError, match=r"20 of 20 records .* did not acknowledge"):
-            await (await publisher.publish(TOPIC, KEYS, KEYS, partition=1))
