@@ -65,6 +65,8 @@ REGISTRY_RETRY_SECONDS = 5.0
 HAND_OVER_SHARE = 0.8
 # How often overdue rows are looked for; in a backlog, later records replace most of them within moments.
 OVERDUE_SECONDS, BACKLOG_OVERDUE_SECONDS = 1.0, 60.0
+# A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
+BEHIND_SECONDS = 1.0
 # Silent keys are looked for so many times within `worker.silence_seconds`. After a failure, the next ticks wait.
 SILENCE_SEARCHES, TICK_TIMEOUT_SECONDS, TICK_RETRY_SECONDS = 6, 10.0, 60.0
 
@@ -137,7 +139,7 @@ class Worker:
         self._states: dict[TP, PartitionState] = {}
         self._publisher: Publisher | None = None
         self._checkpoint_publisher: Publisher | None = None
-        self._ticks_not_before = 0.0
+        self._ticks_not_before = self._behind_until = 0.0
         #: False in a bounded run: it publishes no overdue rows and no ticks, so that its output follows from the log alone.
         self.is_live = True
         self.assigned = asyncio.Event()
@@ -203,6 +205,11 @@ class Worker:
     def stages(self) -> dict[TP, PartitionStage]:
         """The stages of the assigned partitions."""
         return {tp: h.stage for tp, h in self._states.items()}
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether records have recently waited for the worker, even if too few for a backlog."""
+        return self._clients.clock() < self._behind_until
 
     async def finish(self) -> None:
         """Return when Kafka has acknowledged the output of everything that was processed so far."""
@@ -303,6 +310,8 @@ class Worker:
             raise
         if len(records):
             self.metrics.batch(stage, out, time.perf_counter() - since)
+            if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
+                self._behind_until = self._clients.clock() + 2 * BEHIND_SECONDS
             if batch.next_offset >= stage.live_offset:
                 self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
         return _BatchOutput(output, span, _has_final_rows(out))

@@ -8,6 +8,7 @@ from functools import partial
 
 from fluvial.avro.registry import Registry
 from fluvial.declare.graph import Catalog
+from fluvial.declare.pipelines import Pipeline
 from fluvial.monitoring.health import ReadinessCheck, monitored
 from fluvial.producers.ticks import Ticker
 from fluvial.progress import ProgressStep, ReportProgress, no_report
@@ -82,16 +83,19 @@ async def _worker_and_sink(
         with Registry(settings.registry) as registry:
             worker = build_worker(settings, catalog, registry, from_available, traces=tracing)
             sink = build_sink(settings, catalog, registry, from_available, traces=tracing)
-            sink.expects_more = partial(_is_backfilling, worker, {p.result_topic: p.source for p in catalog.pipelines})
+            sink.expects_more = partial(_should_collect, worker, {p.result_topic: p for p in catalog.pipelines})
             try:
                 yield worker, sink
             finally:
                 sink.close()
 
 
-def _is_backfilling(worker: Worker, sources: Mapping[str, str], result_topic: str) -> bool:
-    stages = (stage for tp, stage in worker.stages.items() if tp.topic == sources.get(result_topic))
-    return sum(stage.unread_offsets for stage in stages) >= BACKFILL_RECORDS
+def _should_collect(worker: Worker, pipelines: Mapping[str, Pipeline], result_topic: str) -> bool:
+    """Return whether writing a topic's rows now would take processor time that the worker needs more urgently."""
+    if (pipeline := pipelines.get(result_topic)) is None:
+        return False
+    unread = sum(stage.unread_offsets for tp, stage in worker.stages.items() if tp.topic == pipeline.source)
+    return unread >= BACKFILL_RECORDS or (worker.is_behind and not pipeline.window.has_history)
 
 
 def _ready(worker: Worker, sink: Sink, ticker: Ticker | None = None) -> ReadinessCheck:
