@@ -228,6 +228,19 @@ def test_no_reader_sees_an_incomplete_row_while_running_services_rebuild_everyth
 
 
 @pytest.mark.soak
+def test_alerts_follow_from_the_new_windows_and_not_from_old_rows(site: Site) -> None:
+    site.declare(bounds=(150,), pipelines="FINE,")
+    site.run("init")
+    site.produce([*range(16), 70, *range(16, 20)], factor=2.0)
+    site.produce(range(20, 60), factor=0.0001)
+    site.close_windows(200)
+    site.run()
+    site.declare(bounds=(150,), pipelines="FINE,", minutes=15)
+    site.run("apply")
+    site.run("alerts", "check", "--from", iso_from_ms(START))
+
+
+@pytest.mark.soak
 def test_old_and_new_windows_meet_without_overlap_where_the_log_begins(site: Site) -> None:
     site.declare(minutes=15)
     site.produce(range(47))

@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
@@ -13,14 +14,17 @@ from fluvial.avro.encoder import Encoder
 from fluvial.change.stored_rows import ALL_TIMES, LATEST_MS, StoredRows, numbers
 from fluvial.columns import longs
 from fluvial.declare.pipelines import Pipeline
+from fluvial.declare.plans import TopicPlan
 from fluvial.declare.row_schemas import RecordSchema
 from fluvial.records import Column
 from fluvial.replay.recompute import WindowRange
 from fluvial.replay.side_tables import as_columns
 from fluvial.settings import Settings
 from fluvial.sinks.rows import OFFSET_BITS
+from fluvial.stream_apps.alert_corrections.messages import request_records
 from fluvial.stream_apps.deletions import encode_deletions
 from fluvial.stream_apps.operators.alerts import WITHDRAWN
+from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import Rebuild
 from fluvial.transport.publisher import Publisher
 
@@ -42,17 +46,26 @@ class OldRows:
         self._earliest_ms = LATEST_MS
         self._is_earliest_exact = False
 
-    def delete(self, pipeline: Pipeline, schema: RecordSchema, encoder: Encoder, report: Callable[[int], None]) -> int:
+    def delete(
+        self, pipeline: Pipeline, plan: TopicPlan, schema: RecordSchema, encoder: Encoder, report: Callable[[int], None]
+    ) -> int:
         """Publish their deletion, reporting the number so far, and return it. ``schema`` and ``encoder`` are the result topic's.
 
+        ``plan`` is that of the pipeline's source.
+
         Raises:
-            QueryError, PublishError: a server does not answer.
+            QueryError, PublishError, TransportError: a server does not answer.
         """
+        partitions = range(partition_counts(self._settings.kafka, {plan.topic})[plan.topic])
 
         async def publish(columns: dict[str, Column]) -> None:
             deletions = encode_deletions(pipeline, encoder, columns)
             async with Publisher(self._settings.kafka) as publisher:
                 await (await publisher.publish_records(deletions.topic, deletions.records))
+                # Corrections of alerts may have read these rows. Their keys can be in other partitions by now.
+                request = partial(request_records, plan, pipeline, generation=self._generation, rows=columns)
+                if requests := [record for partition in partitions for record in request(partition=partition)]:
+                    await (await publisher.publish_records(plan.topic, requests))
 
         deleted = 0
         names = (*pipeline.key, "window_start", "window_end", "source_partition")

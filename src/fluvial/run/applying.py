@@ -108,13 +108,10 @@ class Application:
         self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, steps))
         if held := [pipeline for _, pipeline in pipelines if self._deployment.is_held(pipeline.name)]:
             self._release(held)
-        if any(self._deployment.rebuilds[step.name].rules for step in steps):
-            self._services.correct_alerts()
         self._wait_for_sinks()
         for step, pipeline in pipelines:
             self._repeat_replays(step, pipeline)
-        for step, pipeline in pipelines:
-            self._delete_old_rows(step, pipeline)
+        self._delete_old_rows(pipelines)
         self._wait_for_sinks()
         rebuilds = [self._deployment.rebuilds[step.name] for step in steps]
         delete_checkpoints(self._settings, [seed_name(rebuild.topic) for rebuild in rebuilds if rebuild.archive])
@@ -264,23 +261,30 @@ class Application:
             sources = [(begin, rebuild.archive), (max(begin, in_log.complete_from) if in_log else begin, None)]
         return [(begin, archive) for begin, archive in sources if begin < replay.end]
 
-    def _delete_old_rows(self, step: Step, pipeline: Pipeline) -> None:
-        s, name, rebuilds = self._settings, step.name, self._deployment.rebuilds
-
-        def report(deleted: int) -> None:
-            self._report(ProgressStep("old rows", f"{name}: deleting {deleted:,}"))
-
+    def _delete_old_rows(self, pipelines: Sequence[tuple[Step, Pipeline]]) -> None:
+        s = self._settings
         with connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
-            planner, first = self._planner(registry), rebuilds.get((*step.upstream, name)[0])
-            find_earliest = partial(
-                planner.earliest_event_ms, planner.event_topic(step), first.archive if first else ""
-            )
-            rows = StoredRows(session, s.cassandra.keyspace)
-            old_rows = OldRows(s, rows, rebuilds[name], self._deployment.generation(name), find_earliest)
-            schema = self._catalog.schema_of(pipeline.result_topic)
-            encoder = Encoder(schema, registry.schema_id(f"{pipeline.result_topic}-value", schema))
-            self._applied.deleted_rows[name] = old_rows.delete(pipeline, schema, encoder, report)
-            self._applied.withdrawn_alerts[name] = old_rows.withdraw_alerts()
+            planner, rows = self._planner(registry), StoredRows(session, s.cassandra.keyspace)
+            old_rows = {step.name: self._old_rows(step, planner, rows) for step, _ in pipelines}
+            for _, pipeline in pipelines:
+                schema = self._catalog.schema_of(pipeline.result_topic)
+                encoder = Encoder(schema, registry.schema_id(f"{pipeline.result_topic}-value", schema))
+                plan = self._catalog.plans(s.worker.pipelines)[pipeline.source]
+                report = partial(self._report_deleted, pipeline.name)
+                deleted = old_rows[pipeline.name].delete(pipeline, plan, schema, encoder, report)
+                self._applied.deleted_rows[pipeline.name] = deleted
+            if any(self._deployment.rebuilds[name].rules for name in old_rows):
+                self._services.correct_alerts()
+            self._applied.withdrawn_alerts = {name: old.withdraw_alerts() for name, old in old_rows.items()}
+
+    def _old_rows(self, step: Step, planner: RebuildPlanner, rows: StoredRows) -> OldRows:
+        name, rebuilds = step.name, self._deployment.rebuilds
+        first = rebuilds.get((*step.upstream, name)[0])
+        find_earliest = partial(planner.earliest_event_ms, planner.event_topic(step), first.archive if first else "")
+        return OldRows(self._settings, rows, rebuilds[name], self._deployment.generation(name), find_earliest)
+
+    def _report_deleted(self, pipeline: str, deleted: int) -> None:
+        self._report(ProgressStep("old rows", f"{pipeline}: deleting {deleted:,}"))
 
     def _planner(self, registry: Registry) -> RebuildPlanner:
         logs = read_logs(self._settings, self._catalog.plans(self._settings.worker.pipelines))
