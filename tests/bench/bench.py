@@ -4,7 +4,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -18,6 +18,7 @@ from fluvial.cluster import ClusterSpec, LocalCluster, ProgressStep, ServerStatu
 from fluvial.settings import Settings
 
 WARM_UP_SHARE = 0.2
+KEEP_FILES_SECONDS = 3_600
 # Prefixes of topics that are deleted after each case; the input topics have other names and are kept.
 TEMPORARY_TOPICS = ("bench-", "fluvial.bench_")
 
@@ -87,6 +88,14 @@ class Sizes:
     flink_slots: tuple[int, ...] = (1, 2)
 
 
+def _delete_old_entries(folder: Path) -> None:
+    """Delete what earlier runs have left. Newer entries may be those of a run that is still going on."""
+    for entry in folder.glob("*"):
+        with suppress(OSError):
+            if entry.stat().st_mtime < time.time() - KEEP_FILES_SECONDS:
+                shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+
+
 class Bench:
     """The servers of the benchmark, started on first use and stopped by `close`; or those of a running ``cluster``.
 
@@ -110,7 +119,7 @@ class Bench:
             self._kafka = self._cassandra = LocalCluster(cluster)
         self._running: tuple[LocalCluster, ...] = ()
         for folder in ("bench-logs", "bench-state"):
-            shutil.rmtree(build / folder, ignore_errors=True)
+            _delete_old_entries(build / folder)
 
     @property
     def stamp(self) -> str:

@@ -236,7 +236,7 @@ def _script(name: str) -> list[str]:
 
 
 def _state(bench: Bench, name: str) -> str:
-    return str(bench.build / "bench-state" / name)
+    return str(bench.build / "bench-state" / f"{name}-{bench.stamp}")
 
 
 def _worker_case(name: str, source: Input, group: str, runs: int = SHORT_RUNS, **options: Any) -> dict[str, Case]:
