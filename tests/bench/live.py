@@ -67,9 +67,11 @@ class SensorRows:
         self._minute = session.prepare(
             "SELECT final FROM sensor_minute WHERE sensor_id = ? AND metric = ? AND day = ? AND window_start = ?"
         )
-        self._latest = session.prepare(
-            "SELECT toUnixTimestamp(window_start) FROM sensor_latest WHERE sensor_id = ? AND metric = ?"
-        )
+        self._latest = None
+        if "sensor_latest" in session.cluster.metadata.keyspaces[session.keyspace].tables:  # older releases lack it
+            self._latest = session.prepare(
+                "SELECT toUnixTimestamp(window_start) FROM sensor_latest WHERE sensor_id = ? AND metric = ?"
+            )
 
     async def is_final(self, series: int, start_ms: int) -> bool:
         """Return whether a minute of a series has its final row."""
@@ -78,6 +80,8 @@ class SensorRows:
 
     async def latest_ms(self, series: int) -> int:
         """Return the time of a series in sensor_latest; 0 if it has no row."""
+        if self._latest is None:
+            return 0
         return int(await self._first_value(self._latest, traffic.key_of(series)) or 0)
 
     async def _first_value(self, statement: Any, values: tuple[Any, ...]) -> Any:
@@ -108,10 +112,12 @@ class _Devices:
 
     async def wait_for_start(self) -> None:
         """Return when readings in all partitions have become rows."""
-        await self._send(PROBES, self._step_start_ms - MINUTE_MS)
+        start_ms = self._step_start_ms - traffic.STEP_OFFSET_MS - 2 * MINUTE_MS
+        for slot_start_ms in (start_ms, start_ms + 2 * MINUTE_MS):
+            await self._send(PROBES, slot_start_ms)
         deadline = time.monotonic() + START_SECONDS
         for series in PROBES.tolist():
-            while not await self._rows.latest_ms(series):
+            while not await self._rows.is_final(series, start_ms):
                 self._service.require_running()
                 if time.monotonic() > deadline:
                     raise MeasuredFailedError(f"no rows after {START_SECONDS:.0f} s; see {self._service.log}")
