@@ -25,7 +25,7 @@ from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
 from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import TableTarget, prepare_insert, replica_owner, require_expiry
-from fluvial.sinks.waiting_batches import WaitingBatches, read_records, slices_by_key
+from fluvial.sinks.waiting_batches import WaitingBatches, slices_by_key
 from fluvial.sinks.writer import CassandraWriter, Urgency
 from fluvial.timestamps import readable_utc
 from fluvial.traces import NO_TRACING, Tracer
@@ -35,6 +35,7 @@ from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
+from fluvial.transport.joined_batches import read_records
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
 

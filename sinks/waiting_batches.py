@@ -7,12 +7,10 @@ fuller its batches get, and the more early rows are replaced before they are wri
 
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columns import concat_spans
-from fluvial.records import I64, RecordColumns, Spans
+from fluvial.records import I64, RecordColumns
 from fluvial.sinks.rows import group_keys
 from fluvial.transport.fetch import FetchedBatch
 
@@ -93,29 +91,6 @@ class WaitingBatches:
             self._batches_of_topic[batch.topic] += sign
             self._records += sign * (batch.next_offset - batch.first_offset)
             self._bytes += sign * batch.size_bytes
-
-
-def read_records(batches: Sequence[FetchedBatch]) -> RecordColumns:
-    """Return the records of consecutive batches of one partition.
-
-    Raises:
-        CorruptRecordBatchError: see `FetchedBatch.columns`.
-    """
-    parts = [batch.columns() for batch in batches]
-    if len(parts) == 1:
-        return parts[0]
-    values = concat_spans([part.value for part in parts])
-    shift = values.start - np.concatenate([part.value.start for part in parts])
-    header_start = np.concatenate([part.header_start for part in parts])
-    key_start, key_length = (np.concatenate([getattr(p.key, name) for p in parts]) for name in ("start", "length"))
-    return replace(
-        parts[-1],
-        offset=np.concatenate([part.offset for part in parts]),
-        timestamp=np.concatenate([part.timestamp for part in parts]),
-        key=Spans(values.buffer, key_start + shift, key_length),
-        value=values,
-        header_start=np.where(header_start < 0, -1, header_start + shift),
-    )
 
 
 def slices_by_key(records: RecordColumns) -> list[I64]:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.transport.fetch import FetchedBatch
 
 
 @dataclass(slots=True, eq=False)
@@ -24,6 +25,15 @@ class PartitionState:
     # The state is ahead of the published output: it must not be checkpointed.
     broken: bool = False
     has_new_repairs: bool = False
+    # The newest batches, if their processing has not started. They are processed together.
+    waiting: list[FetchedBatch] = field(default_factory=list)
+
+    def can_join(self, batch: FetchedBatch, most_bytes: int) -> bool:
+        """Return whether a batch may be added to the waiting ones. Those of a backlog are as large as they should be."""
+        if not self.waiting:
+            return False
+        previous, size = self.waiting[-1], sum(waiting.size_bytes for waiting in self.waiting)
+        return previous.log_end <= previous.next_offset == batch.first_offset and size + batch.size_bytes <= most_bytes
 
 
 def start_task(work: Coroutine[Any, Any, None], running: set[asyncio.Task[None]]) -> asyncio.Task[None]:

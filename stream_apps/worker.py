@@ -46,6 +46,7 @@ from fluvial.transport.deployment import Deployment
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
+from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.publisher import LINGER_MS, Delivery, Publisher, traceparents
 from fluvial.transport.reading import LogReader
@@ -249,22 +250,31 @@ class Worker:
             if state is None:  # revoked meanwhile: its new owner reads it again
                 continue
             await self._admit(batch)
-            self._start(state, batch, state.stage.process)
+            if state.can_join(batch, FETCH_BYTES):
+                # One by one, small batches would take longer than the worker has, and it would stay behind.
+                state.waiting.append(batch)
+                self.metrics.unfinished -= 1
+            else:
+                state.waiting = [batch]
+                self._start(state, state.waiting, state.stage.process)
 
     async def _catch_up_batch(self, batch: FetchedBatch) -> None:
         """Process a batch with the pipelines that are behind. It takes turns with live batches for the partition's lock."""
         if state := self._states.get(TP(batch.topic, batch.partition)):
             await self._admit(batch)
             # Not awaited directly: cancelling it would leave the state ahead of the published output.
-            await asyncio.wait([self._start(state, batch, state.stage.catch_up)])
+            await asyncio.wait([self._start(state, [batch], state.stage.catch_up)])
 
-    def _start(self, state: PartitionState, batch: FetchedBatch, step: _Step) -> asyncio.Task[None]:
-        return start_task(self._handle(state, batch, step), state.working)
+    def _start(self, state: PartitionState, batches: list[FetchedBatch], step: _Step) -> asyncio.Task[None]:
+        return start_task(self._handle(state, batches, step), state.working)
 
-    async def _handle(self, state: PartitionState, batch: FetchedBatch, step: _Step) -> None:
-        """Process an admitted batch; partitions run concurrently, the batches of each in order."""
+    async def _handle(self, state: PartitionState, batches: list[FetchedBatch], step: _Step) -> None:
+        """Process admitted batches as one; partitions run concurrently, the batches of each in order."""
         try:
             async with state.lock:  # waiting tasks get it in the order of their batches
+                if state.waiting is batches:
+                    state.waiting = []
+                batch = join_batches(batches)
                 if state.broken or self.app.failure is not None:
                     self._release(batch)
                     return
@@ -275,7 +285,7 @@ class Worker:
                 deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
         except BaseException as e:
-            state.broken = True
+            batch, state.broken = join_batches(batches), True
             if self._states.get(TP(batch.topic, batch.partition)) is state:
                 del self._states[TP(batch.topic, batch.partition)]
             self._release(batch)

@@ -31,12 +31,13 @@ from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import LANES, Sink, SinkTopic
 from fluvial.sinks.rows import result_timestamps, row_batches, time_buckets
 from fluvial.sinks.tables import prepare_insert, result_target
-from fluvial.sinks.waiting_batches import read_records, slices_by_key
+from fluvial.sinks.waiting_batches import slices_by_key
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.erased import select_records
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.joined_batches import read_records
 from fluvial.transport.publisher import Publisher
 
 KEYSPACE = "fluvial_bench"

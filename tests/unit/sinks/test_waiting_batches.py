@@ -5,8 +5,9 @@ import time
 import numpy as np
 
 from fluvial.sinks import waiting_batches
-from fluvial.sinks.waiting_batches import MAX_RECORDS, TAKEN_RECORDS, WaitingBatches, read_records, slices_by_key
+from fluvial.sinks.waiting_batches import MAX_RECORDS, TAKEN_RECORDS, WaitingBatches, slices_by_key
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.joined_batches import read_records
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.record_batches import all_headers
 

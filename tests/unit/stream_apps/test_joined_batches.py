@@ -1,0 +1,53 @@
+"""A busy worker processes the live batches of a partition together, and acknowledges each."""
+
+import asyncio
+from functools import partial
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import numpy as np
+from faust.types import TP
+
+from fluvial.stream_apps.partition_state import PartitionState, wait_for_tasks
+from fluvial.stream_apps.worker import Worker, _BatchOutput
+from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.joined_batches import join_batches
+
+
+def batch(first, end, log_end=0, is_brokers=True):
+    return FetchedBatch("t", 0, first, end, 10, None, lambda offsets: np.full(len(offsets), is_brokers), log_end)
+
+
+async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_a_seek():
+    state, acknowledged = PartitionState(Mock(), "id"), []
+    worker = Worker.__new__(Worker)
+    vars(worker).update(
+        app=SimpleNamespace(failure=None),
+        metrics=Mock(unfinished=0),
+        _states={TP("t", 0): state},
+        _admission=asyncio.Lock(),
+        _batch_finished=asyncio.Event(),
+        _unfinished_bytes=0,
+        _process_batch=AsyncMock(return_value=_BatchOutput([])),
+        _ensure_publisher=AsyncMock(),
+    )
+    batches = [batch(0, 1), batch(1, 2), batch(2, 3, log_end=9), batch(3, 9), batch(5, 9)]
+
+    async def stream():
+        for number, fetched in enumerate(batches):
+            fetched.bind(partial(acknowledged.append, number))
+            yield fetched
+
+    async with state.lock:
+        await worker._agent(stream())
+    await wait_for_tasks(state)
+
+    processed = [call.args[1] for call in worker._process_batch.await_args_list]
+    assert [(b.first_offset, b.next_offset, b.log_end) for b in processed] == [(0, 3, 9), (3, 9, 0), (5, 9, 0)]
+    assert acknowledged == [0, 1, 2, 3, 4]
+    assert (worker.metrics.unfinished, worker._unfinished_bytes, state.waiting) == (0, 0, [])
+
+
+def test_joined_batch_knows_whose_timestamps_its_records_have():
+    joined = join_batches([batch(0, 2), batch(2, 4, is_brokers=False)])
+    assert joined.log_append_time(np.array([0, 1, 2, 3])).tolist() == [True, True, False, False]
