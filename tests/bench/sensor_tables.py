@@ -58,6 +58,9 @@ def check_tables(cassandra: CassandraSettings, readings: pa.Table) -> tuple[dict
     counts, problems = {}, {}
     with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
         for table, statement in STATEMENTS.items():
+            if table not in session.cluster.metadata.keyspaces[cassandra.keyspace].tables:
+                problems[table] = f"there is no table {table}"
+                continue
             expected_rows = query(statement, readings=readings)
             stored_rows = _read_partitions(session, table, expected_rows, buckets)
             if problem := differences(table, ("sensor_id", "metric", "window_start"), stored_rows, expected_rows):
