@@ -451,8 +451,8 @@ class _ChangePlanner:
             "archive": f"continue to read the archive in {rebuild.archive}" if rebuild.archive else "compute its rows",
             "log": "wait until the workers have computed its rows",
         }
-        held = ("write these rows: until then, its table gets none",) if rebuild.is_held else ()
-        effects = (pending[rebuild.status], *held, "delete the rows that no longer follow from the declaration")
+        writing = ("write these rows: until then, its table gets none",) if rebuild.is_held else ()
+        effects = (pending[rebuild.status], *writing, "delete the rows that no longer follow from the declaration")
         return Change(
             step.name,
             "finish",

@@ -106,8 +106,8 @@ class Application:
             return self._applied
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, Pipeline)]
         self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, steps))
-        if held := [pipeline for _, pipeline in pipelines if self._deployment.is_held(pipeline.name)]:
-            self._release(held)
+        if held_pipelines := [pipeline for _, pipeline in pipelines if self._deployment.is_held(pipeline.name)]:
+            self._release(held_pipelines)
         self._wait_for_sinks()
         for step, pipeline in pipelines:
             self._repeat_replays(step, pipeline)

@@ -142,8 +142,8 @@ def build_sink(
     pipelines = catalog.select(settings.worker.pipelines)
     deployment = deployment or read_deployment(settings)
     require_deployed(settings, catalog, deployment)
-    if held := [pipeline.name for pipeline in pipelines if deployment.is_held(pipeline.name)]:
-        log.warning("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held))
+    if held_names := [pipeline.name for pipeline in pipelines if deployment.is_held(pipeline.name)]:
+        log.warning("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
     writer = _dead_letter_writer(registry, pipelines[0].result_topic)
     ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
     write_dead_letters = DeadLetterWriter(writer, ratio=ratio, run=run)
@@ -157,7 +157,7 @@ def build_sink(
             ),
         )
         for p in pipelines
-        if p.name not in held
+        if p.name not in held_names
     ]
     if any(rule.pipeline in {p.name for p in pipelines} for rule in catalog.alerts):
         topics.append(
