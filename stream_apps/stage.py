@@ -95,8 +95,7 @@ class PartitionStage:
         self.records = 0
         self.ticks = 0
         self.skipped = 0
-        # Whether the partition had further records when the last batch was fetched, and the timestamp of its last record.
-        self.is_backlog = False
+        # How many offsets followed the last batch when it was fetched, and the timestamp of its last record.
         self.unread_offsets = 0
         self._newest_record_ms: int | None = None
         self._partitioning = partitioning
@@ -132,6 +131,11 @@ class PartitionStage:
     def live_offset(self) -> int:
         """The offset at which the branches that are not behind continue."""
         return max(branch.next_offset for branch in self.branches)
+
+    @property
+    def is_backlog(self) -> bool:
+        """Whether the partition had further records when the last batch was fetched."""
+        return self.unread_offsets > 0
 
     @property
     def is_catching_up(self) -> bool:
@@ -181,7 +185,6 @@ class PartitionStage:
         self._run(live, Flow(records, batch, log_end, output))
         output.dead.sort(key=lambda letter: letter.fields["offset"])
         self.dead_lettered += len(output.dead)
-        self.is_backlog = records.next_offset < log_end
         self.unread_offsets = max(log_end - records.next_offset, 0)
         if len(records):
             self._newest_record_ms = int(records.timestamp[-1])

@@ -140,6 +140,6 @@ async def test_a_rebuild_repairs_nothing_before_it_has_read_the_former_late_even
 async def test_repairs_get_a_small_share_of_the_time_during_a_backlog(
     host: Host, is_backlog: bool, share: float
 ) -> None:
-    host.stage.is_backlog = is_backlog
+    host.stage.unread_offsets = int(is_backlog)
     await host.service.repair_all()
     assert (host.pending, READ_SECONDS / host.now) == (0, pytest.approx(share))
