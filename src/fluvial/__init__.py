@@ -34,6 +34,7 @@ _EXPORTS = {
     "fluvial.client": ("AsyncClient", "Client"),
     "fluvial.query": ("TimeRange",),
     "fluvial.declare.alert_rules": ("AlertRule", "RateOfChange", "Silence", "Threshold", "ZScore"),
+    "fluvial.declare.external": ("External",),
     "fluvial.declare.functions": ("Computed", "Events"),
     "fluvial.declare.pipelines": ("Declaration", "Pipeline", "Rekey"),
     "fluvial.declare.tables": ("Table",),
@@ -53,6 +54,7 @@ __all__ = [
     "Declaration",
     "Distinct",
     "Events",
+    "External",
     "FieldValue",
     "First",
     "Hopping",
@@ -109,6 +111,7 @@ if TYPE_CHECKING:
     )
     from fluvial.client import AsyncClient, Client
     from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
+    from fluvial.declare.external import External
     from fluvial.declare.functions import Computed, Events
     from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
     from fluvial.declare.tables import Table

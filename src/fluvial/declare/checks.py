@@ -4,6 +4,7 @@ import re
 from collections import Counter
 
 from fluvial.avro.schema import times_per_second
+from fluvial.declare.external import METRIC, UNIT, VALUE, External
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.row_schemas import (
     FieldKind,
@@ -46,6 +47,28 @@ def check_topic(topic: Topic, schema: RecordSchema) -> None:
         _require(schema, topic.key, _KEYS, where, "a record key is a string or an integer")
     for name in (*topic.identity_scope, *topic.identity_choices):
         _require(schema, name, _SCALARS, where, "identity fields are single values")
+
+
+def check_source(topic: str, source: External, schema: RecordSchema) -> None:
+    """Check the fields that the external source of a topic sets; ``topic`` is its full name.
+
+    Raises:
+        PipelineError: the source is the topic itself.
+        SchemaError: a field is missing or has the wrong type.
+    """
+    where = f"the source of topic {topic}"
+    if source.topic == topic:
+        raise PipelineError(
+            f"topic {topic} is its own source", hint=f'name the Topic for the copy, such as "app.{topic}"'
+        )
+    for name in (*source.fields, *source.constants):
+        field_type(schema, name, where)
+    if source.values is not None:
+        hint = f"values= needs an event with the string {METRIC} and the double {VALUE}, and units= the string {UNIT}"
+        _require(schema, METRIC, ("text",), where, hint)
+        _require(schema, VALUE, ("number",), where, hint)
+        if source.units:
+            _require(schema, UNIT, ("text",), where, hint)
 
 
 def check_fields(pipeline: Pipeline, event_schema: RecordSchema) -> None:

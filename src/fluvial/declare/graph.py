@@ -14,7 +14,7 @@ from typing import Any, Literal
 from fluvial.aggregates.named import NamedAggregates
 from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, check_rules
-from fluvial.declare.checks import check_fields, check_readable, check_rekey, check_table, check_topic
+from fluvial.declare.checks import check_fields, check_readable, check_rekey, check_source, check_table, check_topic
 from fluvial.declare.defaults import is_default
 from fluvial.declare.fingerprints import digest_of
 from fluvial.declare.nesting import check_nesting, check_weights
@@ -22,7 +22,7 @@ from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
 from fluvial.declare.plans import TopicPlan, plan_topics, select_pipelines
 from fluvial.declare.record_keys import IsDeployed, choose_record_key
 from fluvial.declare.row_schemas import field_kind, field_type, rekeyed_schema, result_schema, selected_schema
-from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SHIPPED_TOPICS, Topic
+from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SHIPPED_TOPICS, SOURCE_SUFFIX, Topic
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.settings import KafkaSettings
 
@@ -124,7 +124,9 @@ class Catalog:
         topics += [KafkaTopic(self.kafka.topic(ALERTS_TOPIC), "alerts", load_schema(ALERT))] if self.alerts else []
         sources = dict.fromkeys(p.source for p in self.pipelines)
         late = [KafkaTopic(name + LATE_SUFFIX, "late", load_schema(LATE_EVENT)) for name in sources]
-        dead = [KafkaTopic(t.name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for t in topics]
+        names = [topic.name for topic in topics]
+        names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]
+        dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
         return (*topics, *late, *dead)
 
     def schema_of(self, topic: str) -> dict[str, Any]:
@@ -394,7 +396,10 @@ class _Planner:
             choice = choose_record_key(name, key, deciding, fields, self._is_deployed)
             key = choice.field
             self.notices += [choice.notice] if choice.notice else []
-        return replace(topic, name=name, key=key)
+        source = next((statement.source for statement, _ in statements if statement.source), None)
+        if source is not None:
+            check_source(name, source, schema)
+        return replace(topic, name=name, key=key, source=source)
 
     def _statements(self, name: str, without_topic: Sequence[Pipeline]) -> list[tuple[Topic, Path]]:
         """Return the declarations of a topic, each with the directory of its schemas.
@@ -414,8 +419,10 @@ class _Planner:
                 for topic in SHIPPED_TOPICS
                 if self._kafka.topic(topic.name) == name and all(p.event == topic.event for p in without_topic)
             ]
-        for part in ("event", "key", "event_time"):
+        for part in ("event", "key", "event_time", "source"):
             values = list(dict.fromkeys(getattr(topic, part) for topic, _ in statements))
+            if part == "source" and None in values:  # so the shipped pipelines can read an external topic
+                values.remove(None)
             if part == "key" and None in values:
                 # One declaration can say that producers do not keep to the key.
                 statements.sort(key=lambda statement: statement[0].key is not None)

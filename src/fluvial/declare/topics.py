@@ -2,14 +2,18 @@
 
 import re
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from fluvial.declare.defaults import NO_EFFECT_ON_STATE
+from fluvial.declare.external import External
 from fluvial.errors import PipelineError
 
 LATE_SUFFIX = ".late"
 DEAD_LETTER_SUFFIX = ".dead-letter"
 REPARTITION_SUFFIX = ".repartition"
+# A topic's name with this suffix stands for its external source, in dead letters and in the names of topics.
+SOURCE_SUFFIX = ".source"
 
 # Kafka's rule, with room for the longest suffix.
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,237}")
@@ -55,6 +59,7 @@ class Topic:
         identity: the fields that identify an event, together with ``key`` and, if ``identity_has_time``, its time. Repeated
             events count once. The last item may be a tuple of fields, of which the first that is not null counts.
         identity_has_time: whether the time belongs to the identity.
+        source: a topic of another system, whose records are copied into this one.
     """
 
     name: str
@@ -63,6 +68,7 @@ class Topic:
     event_time: str = "event_time"
     identity: tuple[str | tuple[str, ...], ...] = ()
     identity_has_time: bool = True
+    source: External | None = field(default=None, metadata=NO_EFFECT_ON_STATE)
 
     if TYPE_CHECKING:
 
@@ -74,6 +80,7 @@ class Topic:
             event_time: str = "event_time",
             identity: str | Sequence[Names] = (),
             identity_has_time: bool = True,
+            source: External | None = None,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -89,6 +96,10 @@ class Topic:
         if not isinstance(self.event, str) or not self.event:
             raise PipelineError(
                 f"topic {self.name}: event is {self.event!r}", hint='give the full Avro name, such as "shop.Order"'
+            )
+        if not isinstance(self.source, External | None):
+            raise PipelineError(
+                f"topic {self.name}: source is {self.source!r}", hint='use source=External("orders", format="json")'
             )
         key = () if self.key is None else field_names(self.key, f"topic {self.name}: key")
         if len(key) > 1:

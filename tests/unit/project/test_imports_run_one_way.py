@@ -38,6 +38,7 @@ DATA = {
         "calendars",
         "defaults",
         "durations",
+        "external",
         "functions",
         "pipelines",
         "tables",

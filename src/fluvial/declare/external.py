@@ -1,0 +1,119 @@
+"""Declarations of topics that other systems write."""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass, field
+from typing import Any, Literal, NoReturn, get_args
+
+from fluvial.errors import PipelineError
+
+Format = Literal["json", "avro", "protobuf"]
+TimeUnit = Literal["auto", "s", "ms", "us", "ns"]
+Start = Literal["earliest", "latest"]
+
+# Paths of what a record has besides its value.
+KEY, TIMESTAMP, PARTITION, OFFSET, HEADERS = "$key", "$timestamp", "$partition", "$offset", "$headers."
+# The fields that ``values`` sets.
+METRIC, VALUE, UNIT = "metric", "value", "unit"
+
+_TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
+_PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
+
+
+@dataclass(frozen=True, slots=True)
+class External:
+    """A topic of another system, as the ``source`` of a `Topic`. fluvial only reads it, and copies its records as events.
+
+    A path such as ``shop.address.0`` names a value in a record. ``$key``, ``$timestamp``, ``$partition``, ``$offset`` and
+    ``$headers.NAME`` are those of the Kafka record.
+
+    Attributes:
+        topic: its full name; ``kafka.topic_prefix`` does not apply.
+        format: that of its values. Avro and Protobuf have Confluent's framing; JSON may have it.
+        fields: the path of each field that is not at the top of a record under its own name, or a text with ``{paths}``.
+        constants: fields that have the same value in all events.
+        where: only records count that have this value, or one of these, at each path.
+        explode: the path of a list; each item becomes an event, in which this path is the item.
+        time_zone: the zone of times that have none.
+        time_unit: the unit of epoch numbers; by default it follows from their size.
+        time_format: the format of times, if they are neither ISO 8601 nor epoch numbers, such as ``%d.%m.%Y %H:%M``.
+        nulls: texts and numbers that stand for a missing number or time.
+        values: the path of an object ("" is the record); each number in it becomes an event with ``metric`` and ``value``.
+        units: with ``values``, the ``unit`` of each measure, by its last name.
+        texts: with ``values``, the numbers that texts stand for. Other texts are no measures.
+        ignore: with ``values``, names that are no measures.
+        start: where the first copier begins.
+    """
+
+    topic: str
+    format: Format = "json"
+    _: KW_ONLY
+    fields: Mapping[str, str] = field(default_factory=dict, hash=False)
+    constants: Mapping[str, str | float | bool] = field(default_factory=dict, hash=False)
+    where: Mapping[str, str | int | bool | Sequence[str | int | bool]] = field(default_factory=dict, hash=False)
+    explode: str | None = None
+    time_zone: str | None = None
+    time_unit: TimeUnit = "auto"
+    time_format: str | None = None
+    nulls: Sequence[str] = field(default=(), hash=False)
+    values: str | None = None
+    units: Mapping[str, str] = field(default_factory=dict, hash=False)
+    texts: Mapping[str, float] = field(default_factory=dict, hash=False)
+    ignore: Sequence[str] = field(default=(), hash=False)
+    start: Start = "earliest"
+
+    def __post_init__(self) -> None:
+        """Check the declaration.
+
+        Raises:
+            PipelineError: it is invalid.
+        """
+        if not isinstance(self.topic, str) or not _TOPIC.fullmatch(self.topic):
+            raise PipelineError(
+                f"External: {self.topic!r} is not a topic name", hint="give the name that it has in Kafka"
+            )
+        for name, choices in (("format", Format), ("time_unit", TimeUnit), ("start", Start)):
+            if getattr(self, name) not in get_args(choices):
+                self._refuse(f"{name} is {getattr(self, name)!r}", f"use one of {', '.join(get_args(choices))}")
+        for name in ("explode", "time_zone", "time_format", "values"):
+            if not isinstance(getattr(self, name), str | None):
+                self._refuse(f"{name} is {getattr(self, name)!r}", "give one text")
+        self._check_mapping("fields", str, '{"store": "shop.id"}')
+        self._check_mapping("constants", str | int | float, '{"site": "barn"}')
+        self._check_mapping("where", str | int | list | tuple, '{"type": "created"}')
+        self._check_mapping("units", str, '{"temp": "°C"}')
+        self._check_mapping("texts", int | float, '{"on": 1, "off": 0}')
+        for name in ("nulls", "ignore"):
+            texts = getattr(self, name)
+            if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
+                self._refuse(f"{name} is {texts!r}", "give a tuple of texts")
+        self._check_paths()
+        if twice := sorted(self.fields.keys() & self.constants.keys()):
+            self._refuse(f"{twice[0]} is in fields and in constants", "remove one")
+        if self.values is None and (self.units or self.texts or self.ignore):
+            self._refuse("units, texts and ignore apply to measures", 'name these with values=, or values="" for all')
+
+    def _check_mapping(self, name: str, kind: Any, example: str) -> None:
+        mapping = getattr(self, name)
+        if not isinstance(mapping, Mapping):
+            self._refuse(f"{name} is {mapping!r}", f"give a dict such as {example}")
+        for key, value in mapping.items():
+            if not isinstance(key, str) or not isinstance(value, kind):
+                self._refuse(f"{name} has {key!r}: {value!r}", f"give a dict such as {example}")
+
+    def _check_paths(self) -> None:
+        for name, text in self.fields.items():
+            parts = template_parts(text)
+            if not text or any("{" in part or "}" in part for part in parts):
+                self._refuse(f"field {name} is {text!r}", 'give a path such as "shop.id", or a text such as "{a}-{b}"')
+        for path in (*(path for text in self.fields.values() for path in template_parts(text)[1::2]), *self.where):
+            if path.startswith("$."):
+                self._refuse(f"{path} is not a path", f"write {path[2:]}")
+
+    def _refuse(self, problem: str, hint: str) -> NoReturn:
+        raise PipelineError(f"external topic {self.topic}: {problem}", hint=hint)
+
+
+def template_parts(text: str) -> list[str]:
+    """Split the source of a field into texts and paths, which alternate. It begins and ends with a text, which may be empty."""
+    return _PLACEHOLDER.split(text) if "{" in text else ["", text, ""]
