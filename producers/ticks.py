@@ -138,6 +138,7 @@ NO_TICK = np.iinfo(np.int64).min
 # Windows up to this length are completed even if they have not ended yet.
 LONGEST_AHEAD_MS = HOUR_MS
 
+TICKS_PER_BATCH = 10_000
 _COMPACT_ROWS = 1 << 18
 
 
@@ -180,6 +181,25 @@ def completion_ticks(
     np.maximum.at(per_partition, partition_for(keys, partitions), instants)
     has_tick = instants > NO_TICK
     return CompletionTicks(keys.take(has_tick), instants[has_tick], np.maximum(per_partition, everywhere))
+
+
+async def publish_completion(publisher: Publisher, topic: str, completion: CompletionTicks) -> int:
+    """Publish ticks, the keyed ones first. Return how many were acknowledged.
+
+    Raises:
+        PublishError: a tick was not acknowledged.
+    """
+    keyed = len(completion.keys)
+    for first in range(0, keyed, TICKS_PER_BATCH):
+        rows = range(first, min(first + TICKS_PER_BATCH, keyed))
+        ticks = [keyed_tick(completion.keys.bytes_at(i) or b"", int(completion.key_instant[i])) for i in rows]
+        await publisher.publish_records(topic, ticks)
+    await publisher.flush()
+    partitions = np.flatnonzero(completion.partition_instant != NO_TICK).tolist()
+    ticks = [partition_tick(p, int(completion.partition_instant[p])) for p in partitions]
+    await publisher.publish_records(topic, ticks)
+    await publisher.flush()
+    return keyed + len(ticks)
 
 
 def closing_instant(times: I64, steps: Sequence[Pipeline]) -> I64:

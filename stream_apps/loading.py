@@ -5,6 +5,7 @@ import importlib.util
 import logging
 import sys
 import traceback
+from collections.abc import Sequence
 from functools import cache
 from pathlib import Path
 from types import ModuleType
@@ -22,8 +23,8 @@ log = logging.getLogger(__name__)
 _HINT = "worker.declarations lists Python files or importable modules, each with a DECLARATION"
 
 
-def load_catalog(settings: Settings) -> Catalog:
-    """Return the graph of the shipped pipelines and those of every file or module in ``worker.declarations``.
+def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
+    """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
     Each of these defines a `Declaration` named ``DECLARATION``. The registry is only contacted in the case that
     `fluvial.declare.record_keys` describes.
@@ -37,7 +38,7 @@ def load_catalog(settings: Settings) -> Catalog:
             "sink.raw_readings writes a shipped table, but worker.shipped is false", hint="change one of them"
         )
     names = [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
-    declarations = [*([DECLARATION] if settings.worker.shipped else []), *map(_load_declaration, names)]
+    declarations = [*([DECLARATION] if settings.worker.shipped else []), *given, *map(_load_declaration, names)]
     catalog = Catalog(
         declarations,
         settings.kafka,

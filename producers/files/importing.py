@@ -19,7 +19,7 @@ from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
 from fluvial.producers.files.source_files import Chunk, SourceFile
-from fluvial.producers.ticks import NO_TICK, CompletionTicks, LatestTimes, keyed_tick, partition_tick
+from fluvial.producers.ticks import CompletionTicks, LatestTimes, publish_completion
 from fluvial.records import Column, Doubles, Longs, Spans, take
 from fluvial.transport.publisher import Publisher
 
@@ -93,7 +93,6 @@ def _grouped(table: pa.Table) -> pa.Table:
     return pa.table({n: grouped[n] for n in names} | {f: grouped[f"{f}_{how}"] for f, how in _FIGURES.items()})
 
 
-TICKS_PER_BATCH = 10_000
 SHOWN_REJECTED = SHOWN_EVENTS = 10
 
 
@@ -192,17 +191,7 @@ class Importer:
         Raises:
             PublishError: a tick was not acknowledged.
         """
-        keyed = len(completion.keys)
-        for first in range(0, keyed, TICKS_PER_BATCH):
-            rows = range(first, min(first + TICKS_PER_BATCH, keyed))
-            ticks = [keyed_tick(completion.keys.bytes_at(i) or b"", int(completion.key_instant[i])) for i in rows]
-            await self._publisher.publish_records(self._topic, ticks)
-        await self._publisher.flush()
-        partitions = np.flatnonzero(completion.partition_instant != NO_TICK).tolist()
-        ticks = [partition_tick(p, int(completion.partition_instant[p])) for p in partitions]
-        await self._publisher.publish_records(self._topic, ticks)
-        await self._publisher.flush()
-        return keyed + len(ticks)
+        return await publish_completion(self._publisher, self._topic, completion)
 
     def _next(self, source: SourceFile, chunks: Iterator[Chunk], rejected: RejectedFile) -> EncodedEvents | None:
         chunk = next(chunks, None)

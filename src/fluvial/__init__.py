@@ -32,6 +32,7 @@ _EXPORTS = {
         "Top",
     ),
     "fluvial.client": ("AsyncClient", "Client"),
+    "fluvial.library": ("Fluvial", "InvalidEventsError"),
     "fluvial.query": ("TimeRange",),
     "fluvial.declare.alert_rules": ("AlertRule", "RateOfChange", "Silence", "Threshold", "ZScore"),
     "fluvial.declare.external": ("External",),
@@ -57,8 +58,10 @@ __all__ = [
     "External",
     "FieldValue",
     "First",
+    "Fluvial",
     "Hopping",
     "Increase",
+    "InvalidEventsError",
     "Last",
     "Latest",
     "Max",
@@ -117,6 +120,7 @@ if TYPE_CHECKING:
     from fluvial.declare.tables import Table
     from fluvial.declare.topics import Topic
     from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
+    from fluvial.library import Fluvial, InvalidEventsError
     from fluvial.query import TimeRange
 
 

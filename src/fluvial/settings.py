@@ -606,6 +606,30 @@ def load_settings(
     }
     sources.append(("the environment", _nest(env)))
     sources.append(("the command line", _nest({k: v for k, v in (flags or {}).items() if v is not None})))
+    return _validate(sources)
+
+
+def settings_from(*given: Settings | Mapping[str, Any]) -> Settings:
+    """Return settings without reading the environment or files. Names are dotted or nested; later values replace earlier ones.
+
+    Raises:
+        SettingsError: a name is unknown or a value invalid.
+    """
+    merged: dict[str, Any] = {}
+    for values in given:
+        if not isinstance(values, Settings | Mapping):
+            raise SettingsError(
+                f"the settings are a {type(values).__name__}",
+                hint='give a dict, such as {"kafka.brokers": "host:9092"}',
+            )
+        items = values.model_dump(exclude_unset=True) if isinstance(values, Settings) else values
+        for name, value in items.items():
+            _merge(merged, _nest({name: value}))
+    return _validate([("the given settings", merged)])
+
+
+def _validate(sources: Iterable[tuple[str, Mapping[str, Any]]]) -> Settings:
+    """Merge named sources in their order, and add the prefixes of Kafka."""
     merged: dict[str, Any] = {}
     for name, values in sources:
         _merge(merged, values)

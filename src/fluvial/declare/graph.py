@@ -16,6 +16,7 @@ from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, check_rules
 from fluvial.declare.checks import check_fields, check_readable, check_rekey, check_source, check_table, check_topic
 from fluvial.declare.defaults import is_default
+from fluvial.declare.event_schemas import declared_schemas
 from fluvial.declare.fingerprints import digest_of
 from fluvial.declare.nesting import check_nesting, check_weights
 from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
@@ -158,6 +159,7 @@ class _Planner:
         self._directories: dict[str, Path] = {}
         self._planned: dict[str, Pipeline] = {}
         self._in_progress: list[str] = []
+        self._declared_schemas = declared_schemas(declarations)
         for declaration in declarations:
             for pipeline in declaration.pipelines:
                 self._add(pipeline, declaration.schema_dir)
@@ -435,7 +437,9 @@ class _Planner:
         return statements
 
     def _load_event(self, event: str, directory: Path) -> dict[str, Any]:
-        """Return an event's schema from the directory of its declaration, or else of another one."""
+        """Return an event's schema: a declared one, or from the directory of its declaration, or else of another one."""
+        if event in self._declared_schemas:
+            return self._declared_schemas[event]
         directories = (directory, *self._directories.values(), SCHEMA_DIR)
         return load_schema(event, next((d for d in directories if has_schema(event, d)), directory))
 

@@ -456,11 +456,13 @@ class Declaration:
         pipelines: its pipelines. Those that they read are included automatically.
         schema_dir: the directory of its Avro and CQL files.
         alerts: its alert rules, which can refer to any pipeline of the deployment.
+        schemas: Avro schemas of events as dicts, instead of files.
     """
 
     pipelines: tuple[Pipeline, ...] = ()
     schema_dir: Path = Path(__file__).parents[1] / "schemas"
     alerts: tuple[AlertRule, ...] = ()
+    schemas: tuple[Mapping[str, Any], ...] = field(default=(), kw_only=True, repr=False, hash=False)
 
     if TYPE_CHECKING:
 
@@ -469,6 +471,8 @@ class Declaration:
             pipelines: Pipeline | Sequence[Pipeline] = (),
             schema_dir: Path | str = ...,
             alerts: AlertRule | Sequence[AlertRule] = (),
+            *,
+            schemas: Mapping[str, Any] | Sequence[Mapping[str, Any]] = (),
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -479,6 +483,7 @@ class Declaration:
         """
         object.__setattr__(self, "pipelines", _tuple_of(self.pipelines, Pipeline, "Declaration: pipelines"))
         object.__setattr__(self, "alerts", _tuple_of(self.alerts, AlertRule, "Declaration: alerts"))
+        object.__setattr__(self, "schemas", _tuple_of(self.schemas, dict, "Declaration: schemas"))
         if not isinstance(self.schema_dir, str | Path):
             raise PipelineError(
                 f"Declaration: schema_dir is a {type(self.schema_dir).__name__}, not a directory",

@@ -10,6 +10,7 @@ import re
 import resource
 import signal
 import sys
+import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
@@ -37,16 +38,28 @@ T = TypeVar("T")
 log = logging.getLogger(__name__)
 
 
+def owns_process() -> bool:
+    """Return whether a service may handle signals and tune the process. In another program, it runs in a thread of its own."""
+    return threading.current_thread() is threading.main_thread()
+
+
 @contextmanager
 def stop_on_signal() -> Iterator[asyncio.Event]:
     """Yield an event that SIGINT and SIGTERM set while the block runs. Requires an event loop."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
-    for s in SIGNALS:
-        loop.add_signal_handler(s, stop.set)
-    try:
+    stop = asyncio.Event()
+    with _handling(SIGNALS, stop.set):
         yield stop
+
+
+@contextmanager
+def _handling(signals: Sequence[signal.Signals], handler: Callable[[], None]) -> Iterator[None]:
+    loop, handled = asyncio.get_running_loop(), signals if owns_process() else ()
+    for s in handled:
+        loop.add_signal_handler(s, handler)
+    try:
+        yield
     finally:
-        for s in SIGNALS:
+        for s in handled:
             loop.remove_signal_handler(s)
 
 
@@ -60,8 +73,8 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
     Raises:
         Exception: the exception that ended an app or an awaitable.
     """
-    loop = asyncio.get_running_loop()
-    gc.freeze()  # each full collection would stop all threads to check the imported modules again
+    if owns_process():
+        gc.freeze()  # each full collection would stop all threads to check the imported modules again
     running = [asyncio.create_task(a.run()) for a in apps]
     ends: list[asyncio.Future[Any]] = [asyncio.ensure_future(u) for u in until]
     try:
@@ -72,14 +85,13 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
                     app.leaves_group = False
                 stop.set()
 
-            loop.add_signal_handler(signal.SIGUSR1, stop_for_restart)
-            log.info("starting %s", ", ".join(str(app.conf.id) for app in apps))
-            ends.append(asyncio.create_task(stop.wait()))
-            done, _ = await asyncio.wait([*running, *ends], return_when=asyncio.FIRST_COMPLETED)
+            with _handling([signal.SIGUSR1], stop_for_restart):
+                log.info("starting %s", ", ".join(str(app.conf.id) for app in apps))
+                ends.append(asyncio.create_task(stop.wait()))
+                done, _ = await asyncio.wait([*running, *ends], return_when=asyncio.FIRST_COMPLETED)
         for task in done:
             task.result()
     finally:
-        loop.remove_signal_handler(signal.SIGUSR1)
         for end in ends:
             end.cancel()
         for app, task in zip(apps, running, strict=True):
@@ -102,12 +114,9 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
     It then stops as after SIGTERM, and this process executes the same command again, so that no supervisor is needed. The same
     happens when one of the ``changes`` returns a reason.
     """
-    sections = [section for _, section in settings if not isinstance(section, str)]
-    files = [Path(v) for s in sections for name, v in s if v is not None and _READ_AT_START.fullmatch(name)]
 
     async def watched() -> bool:
-        rotation: Callable[[], Awaitable[str]] = partial(_rotation, files, _digest(files))
-        watches = [asyncio.create_task(_stop_after(change)) for change in (rotation, *changes)]
+        watches = [asyncio.create_task(_stop_after(change)) for change in (watch_rotation(settings), *changes)]
         try:
             await service
         finally:
@@ -119,6 +128,13 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
         sys.stdout.flush()
         os.closerange(3, 1 << 16)  # connections of C libraries would remain open
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 — the command that started this process
+
+
+def watch_rotation(settings: Settings) -> Callable[[], Coroutine[Any, Any, str]]:
+    """Return a function that waits until a certificate or password that is only read at the start differs from now."""
+    sections = [section for _, section in settings if not isinstance(section, str)]
+    files = [Path(v) for s in sections for name, v in s if v is not None and _READ_AT_START.fullmatch(name)]
+    return partial(_rotation, files, _digest(files))
 
 
 async def _stop_after(change: Callable[[], Awaitable[str]]) -> None:

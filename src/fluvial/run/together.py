@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -32,8 +32,16 @@ POLL_SECONDS = 0.5
 BACKFILL_RECORDS = 200_000
 
 
-async def run_together(settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None) -> None:
+async def run_together(
+    settings: Settings,
+    catalog: Catalog,
+    from_available: AcceptedGaps | None = None,
+    *,
+    started: Callable[[], object] = lambda: None,
+) -> None:
     """Run worker, sink and ticker until SIGINT or SIGTERM. ``from_available`` are gaps in the log that may be skipped.
+
+    ``started`` is called when they have connected and found their topics and tables.
 
     Raises:
         FluvialError: one of them failed.
@@ -48,6 +56,7 @@ async def run_together(settings: Settings, catalog: Catalog, from_available: Acc
             (*service_metrics(worker, sink), sink.stores.collect, ticker.collect),
         )
         async with monitored(settings.watch, "run", ready, *asks):
+            started()
             await run_apps([worker.app, *sink.apps], ticker.run(asyncio.Event()))
 
 

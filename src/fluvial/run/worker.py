@@ -17,7 +17,7 @@ from fluvial.errors import FluvialError
 from fluvial.logs import set_up_logging
 from fluvial.monitoring.health import monitored
 from fluvial.monitoring.servers import require
-from fluvial.run.lifecycle import run_apps, service_metrics
+from fluvial.run.lifecycle import owns_process, run_apps, service_metrics
 from fluvial.run.repair import DeferredLog
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.alert_corrections.evaluation import AlertHistory
@@ -163,7 +163,7 @@ def _reuse_batch_memory() -> None:
 
     By default, glibc keeps freed memory separately for each thread, and maps large blocks anew, which costs page faults.
     """
-    if platform.libc_ver()[0] == "glibc":
+    if owns_process() and platform.libc_ver()[0] == "glibc":
         set_option = ctypes.CDLL(None).mallopt
         set_option(M_ARENA_MAX, 1)
         set_option(M_MMAP_THRESHOLD, LARGEST_HEAP_BLOCK)

@@ -12,6 +12,7 @@ import fluvial
 # From the top. What all may use is last; its parts may import one another, without cycles.
 LAYERS = (
     {"cli", "testing"},
+    {"library"},
     {"run"},
     {"change"},
     {"monitoring"},

@@ -1,0 +1,258 @@
+"""`Fluvial`: one deployment as an object."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
+from contextlib import asynccontextmanager
+from datetime import UTC, datetime
+from functools import partial
+from types import TracebackType
+from typing import Any, Self
+
+import pyarrow as pa
+
+from fluvial.cassandra import close, connect
+from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.topics import Topic
+from fluvial.errors import FluvialError, PipelineError, ProvisioningError
+from fluvial.library.events import EventData
+from fluvial.library.publishing import EventPublisher
+from fluvial.library.services import catch_up, run_services
+from fluvial.library.threads import run_in_own_loop
+from fluvial.provision import ProvisioningReport
+from fluvial.provision.deployment import provision
+from fluvial.query import TimeRange, describe_table, plan, read
+from fluvial.query.plan import Order
+from fluvial.settings import Settings, settings_from
+from fluvial.stream_apps.loading import load_catalog, try_user_code
+from fluvial.timestamps import EARLIEST, parse_time
+
+Key = str | int | Sequence[str | int]
+
+# Cassandra does not order concurrent changes of its schema, not even those of different keyspaces.
+_provisioning = threading.Lock()
+
+
+class Fluvial:
+    """One deployment inside an asyncio program: its declaration, its settings and its connections.
+
+    It reads no environment variables and no ``fluvial.toml``, and installs no signal or log handlers. It connects when a
+    method needs it, and disconnects at the end of ``async with``.
+
+    Args:
+        declaration: one `Declaration` or several. Without any, ``worker.declarations`` and ``worker.shipped`` decide.
+        settings: values by dotted name (``{"kafka.brokers": "…"}``) or by section (``{"kafka": {"brokers": "…"}}``), or a
+            `Settings` object. With a declaration, ``worker.shipped`` is false unless it is set here.
+
+    Attributes:
+        settings: the complete settings.
+        catalog: the checked graph of all topics and pipelines.
+
+    Raises:
+        SettingsError: a setting is unknown or invalid.
+        PipelineError, SchemaError: the declaration is invalid.
+    """
+
+    def __init__(
+        self,
+        declaration: Declaration | Sequence[Declaration] = (),
+        settings: Settings | Mapping[str, Any] | None = None,
+    ) -> None:
+        declarations = tuple(declaration) if isinstance(declaration, list | tuple) else (declaration,)
+        for declared in declarations:
+            if not isinstance(declared, Declaration):
+                raise PipelineError(
+                    f"Fluvial needs a Declaration, not a {type(declared).__name__}",
+                    hint="use Fluvial(Declaration(pipelines, schemas=…), settings)",
+                )
+        self.settings = settings_from({"worker.shipped": not declarations}, settings or {})
+        self.catalog = load_catalog(self.settings, declarations)
+        self._events = EventPublisher(self.settings, self.catalog)
+        self._session: Any = None
+        self._connecting = threading.Lock()
+        self._services: asyncio.Task[None] | None = None
+
+    async def __aenter__(self) -> Self:
+        """Return this object."""
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        """See `close`."""
+        await self.close()
+
+    async def provision(self) -> ProvisioningReport:
+        """Create the missing topics, schemas and tables, like ``fluvial init``. It can be called at every start.
+
+        Raises:
+            ProvisioningError: something exists, but differs from its declaration. It was not altered.
+            FluvialError: a server is unavailable, or a function of the declaration fails.
+        """
+        report = await asyncio.to_thread(self._provision)
+        for finding in report.findings:
+            for difference in finding.differences:
+                raise ProvisioningError(
+                    f"{finding.kind} {finding.name}: {difference.setting} is {difference.found}, "
+                    f"declared {difference.declared}",
+                    hint=difference.hint,
+                )
+        return report
+
+    async def publish(self, topic: Topic | str, events: EventData) -> int:
+        """Publish events in their order, and return their number when Kafka has acknowledged all of them.
+
+        Args:
+            topic: a declared topic, or its name.
+            events: dicts, or a table of PyArrow, pandas, polars or DuckDB. Times are datetimes with a zone, RFC 3339 texts
+                or epoch numbers.
+
+        Raises:
+            InvalidEventsError: an event is invalid; none was published.
+            PublishError: Kafka has not acknowledged all. Publish them again: their identity reveals repetitions.
+        """
+        return await self._events.publish(_name_of(topic), events)
+
+    async def backfill(self, topic: Topic | str, events: EventData) -> int:
+        """Publish past events by their time, and then close their windows, like ``fluvial import --complete``.
+
+        Events that arrive for these windows afterwards are late. Arguments and errors are those of `publish`.
+        """
+        return await self._events.backfill(_name_of(topic), events)
+
+    async def run(self) -> None:
+        """Run what ``fluvial run`` runs, until the task is cancelled. `close` also cancels it.
+
+        The services then complete their batches, write a checkpoint and leave their groups.
+
+        Raises:
+            FluvialError: a service cannot start or has failed, or this object runs its services already.
+        """
+        await self._serve(partial(run_services, self.settings, self.catalog, lambda: None))
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Do what `run` does during an ``async with`` block, which begins when the services have connected.
+
+        Raises:
+            FluvialError: as in `run`. If a service fails later, the block is cancelled and its error is raised.
+        """
+        started = asyncio.Event()
+        note_start = partial(asyncio.get_running_loop().call_soon_threadsafe, started.set)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                services = tasks.create_task(
+                    self._serve(partial(run_services, self.settings, self.catalog, note_start))
+                )
+                services.add_done_callback(lambda _: started.set())
+                await started.wait()
+                if not services.done():
+                    yield
+                    services.cancel()
+                    return
+        except BaseExceptionGroup as group:
+            if len(group.exceptions) > 1:
+                raise
+            raise group.exceptions[0] from group.exceptions[0].__cause__
+        raise FluvialError("the services were stopped while they started", hint="call close() after the block")
+
+    async def catch_up(self) -> None:
+        """Run the services until all published events are in the tables, like ``fluvial run --until-caught-up``.
+
+        Windows that are still open get rows with ``final`` false.
+
+        Raises:
+            FluvialError: as in `run`.
+        """
+        await self._serve(partial(catch_up, self.settings, self.catalog))
+
+    async def query(
+        self,
+        table: Pipeline | str,
+        *keys: Key,
+        start: datetime | str | None = None,
+        end: datetime | str = "now",
+        columns: Sequence[str] = (),
+        order: Order = "oldest",
+        limit: int = 0,
+    ) -> pa.Table:
+        """Return the rows of some keys, key after key, whose windows start in a range.
+
+        Args:
+            table: a pipeline, or the name of its table.
+            keys: each is a value, or a tuple with a value per key field. A total over everything has none.
+            start: a datetime with a zone, or a text such as ``"2026-03-01"`` (UTC) or ``"-6h"``. Only a table of
+                `Latest` needs none.
+            end: the end of the range, which does not belong to it.
+            columns: the columns of the result; by default all.
+            order: whether the oldest or the newest row of a key comes first.
+            limit: the greatest number of rows; 0: all.
+
+        Raises:
+            QueryError: the query does not fit the table, or Cassandra does not answer it.
+        """
+        now = datetime.now(UTC)
+        span = None if start is None and end == "now" else _time_range(start, end, now)
+        texts = [[str(part) for part in (key if isinstance(key, list | tuple) else [key])] for key in keys]
+        selected = [columns] if isinstance(columns, str) else columns
+
+        def read_rows() -> pa.Table:
+            session = self._ensure_session()
+            described = describe_table(session, self.settings.cassandra.keyspace, _name_of(table))
+            return read(session, plan(described, texts, span, columns=selected, order=order, limit=limit))
+
+        return await asyncio.to_thread(read_rows)
+
+    async def close(self) -> None:
+        """Stop the services, wait for events that are on their way, and disconnect."""
+        if self._services is not None:
+            self._services.cancel()
+            await asyncio.wait([self._services])
+        try:
+            await self._events.close()
+        finally:
+            await asyncio.to_thread(self._disconnect)
+
+    async def _serve(self, start: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        if self._services is not None:
+            raise FluvialError(
+                "this object runs its services already", hint="use one of run(), running() and catch_up() at a time"
+            )
+        self._services = asyncio.create_task(run_in_own_loop(start, f"fluvial-{self.settings.worker.group}"))
+        try:
+            await self._services
+        finally:
+            self._services = None
+
+    def _provision(self) -> ProvisioningReport:
+        settings = self.settings
+        try_user_code(self.catalog)
+        with _provisioning:
+            report = provision(
+                settings.kafka, settings.registry, settings.cassandra, settings.worker.group, self.catalog
+            )
+        with self._connecting:
+            if self._session is not None:  # it would learn of the new tables only seconds later
+                self._session.cluster.refresh_schema_metadata()
+        return report
+
+    def _ensure_session(self) -> Any:
+        with self._connecting:
+            if self._session is None:
+                self._session = connect(self.settings.cassandra, "read")
+            return self._session
+
+    def _disconnect(self) -> None:
+        with self._connecting:
+            session, self._session = self._session, None
+        if session is not None:
+            close(session)
+
+
+def _name_of(declared: Topic | Pipeline | str) -> str:
+    return declared if isinstance(declared, str) else declared.name
+
+
+def _time_range(start: datetime | str | None, end: datetime | str, now: datetime) -> TimeRange:
+    begin, until = (parse_time(time, now) if isinstance(time, str) else time for time in (start, end))
+    return TimeRange(begin or EARLIEST, until or now)

@@ -1,0 +1,123 @@
+"""Events as Python objects or Arrow data, checked and encoded by the rules of the gateway."""
+
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Any, Protocol, runtime_checkable
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.errors import FluvialError
+from fluvial.producers.convert.times import TimeRules
+from fluvial.producers.convert.values import convert_column
+from fluvial.producers.event_topics import EventField
+from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, column_from_json
+from fluvial.records import I64, Column, Longs, Spans
+
+SHOWN_REASONS = 3
+
+
+@runtime_checkable
+class ArrowData(Protocol):
+    """A table of PyArrow, a DataFrame of pandas or polars, or a relation of DuckDB."""
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
+        """Return the rows by Arrow's PyCapsule interface."""
+
+
+EventData = Iterable[Mapping[str, Any]] | ArrowData
+
+
+class InvalidEventsError(FluvialError):
+    """Some events do not fit their topic, so none of the call was published.
+
+    Attributes:
+        rejected: for each invalid event its ``index`` and the ``reason``; empty if the problem is not that of single events.
+    """
+
+    def __init__(self, message: str, *, hint: str, rejected: Sequence[RejectedEvent] = ()) -> None:
+        super().__init__(message, hint=hint)
+        self.rejected = tuple(rejected)
+
+
+@dataclass(frozen=True, slots=True)
+class EventRecords:
+    """The record key, the value and the event time (epoch ms) of n events."""
+
+    keys: Spans
+    values: Spans
+    times: I64
+
+    def sort_by_time(self) -> "EventRecords":
+        """Return them in the order of their times; equal times keep their order."""
+        order = np.argsort(self.times, kind="stable")
+        return EventRecords(self.keys.take(order), self.values.take(order), self.times[order])
+
+
+def encode_events(events: EventData, validator: EventValidator, now_ms: int) -> EventRecords:
+    """Return the records of all events. Blocking.
+
+    Raises:
+        InvalidEventsError: one of them is invalid.
+    """
+    if isinstance(events, ArrowData):
+        columns, invalid = _read_table(pa.table(events), validator)
+    elif isinstance(events, Mapping | str | bytes) or not isinstance(events, Iterable):
+        raise InvalidEventsError(
+            f"the events for {validator.topic} are a {type(events).__name__}",
+            hint="give a list of dicts, such as [event], or a table",
+        )
+    else:
+        columns, invalid = _read_objects(list(events), validator)
+    batch = validator.from_columns(columns, now_ms, invalid)
+    if batch.rejected:
+        reasons = "; ".join(f"event {event.index}: {event.reason}" for event in batch.rejected[:SHOWN_REASONS])
+        total = batch.accepted + len(batch.rejected)
+        raise InvalidEventsError(
+            f"{len(batch.rejected):,} of {total:,} events for {validator.topic} are invalid ({reasons})",
+            hint="nothing was published: correct or remove those in the error's `rejected`",
+            rejected=batch.rejected,
+        )
+    times = columns[validator.time_field]
+    assert isinstance(times, Longs)
+    return EventRecords(batch.keys, batch.values, times.values)
+
+
+def _read_table(table: pa.Table, validator: EventValidator) -> tuple[dict[str, Column], InvalidRows]:
+    names = [field.name for field in validator.fields]
+    # pandas adds its index as a column, unless that is a plain range.
+    if unknown := [name for name in table.column_names if name not in names and not name.startswith("__index_level_")]:
+        raise InvalidEventsError(
+            f"{validator.event} has no field {', '.join(unknown)}", hint=f"its fields are {', '.join(names)}"
+        )
+    invalid, columns = InvalidRows(len(table)), {}
+    for field in validator.fields:
+        array = table[field.name].combine_chunks() if field.name in table.column_names else pa.nulls(len(table))
+        columns[field.name] = convert_column(array, field, TimeRules(), (), invalid, field.name)
+    return columns, invalid
+
+
+def _read_objects(events: list[Any], validator: EventValidator) -> tuple[dict[str, Column], InvalidRows]:
+    invalid, names = InvalidRows(len(events)), {field.name for field in validator.fields}
+    for index, event in enumerate(events):
+        if not isinstance(event, Mapping):
+            invalid.mark_row(index, f"a {type(event).__name__}, not a dict")
+            events[index] = {}
+        elif not event.keys() <= names:
+            invalid.mark_row(index, f"unknown field {', '.join(sorted(map(str, event.keys() - names)))}")
+    columns = {
+        field.name: column_from_json(_as_json([event.get(field.name) for event in events], field), field, invalid)
+        for field in validator.fields
+    }
+    return columns, invalid
+
+
+def _as_json(cells: list[Any], field: EventField) -> list[Any]:
+    """Return the values of a field with those that JSON lacks in the form that the gateway takes."""
+    if field.kind == "time":
+        return [cell.isoformat() if isinstance(cell, datetime) else cell for cell in cells]
+    if field.kind == "integer" and (field.low, field.high) == (0, 1):
+        return [int(cell) if isinstance(cell, bool | np.bool_) else cell for cell in cells]
+    return cells

@@ -1,0 +1,60 @@
+"""What ``fluvial run`` does, for a thread of a program: it is stopped by cancelling it, and restarts without a new process."""
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from fluvial.change.services import deployed_settings, wait_for_revision
+from fluvial.declare.graph import Catalog
+from fluvial.replay.records import check_generation
+from fluvial.run.lifecycle import watch_rotation
+from fluvial.run.together import run_together, run_until_caught_up
+from fluvial.settings import Settings
+from fluvial.transport.deployment import read_deployment
+
+log = logging.getLogger(__name__)
+
+
+async def run_services(settings: Settings, catalog: Catalog, started: Callable[[], object]) -> None:
+    """Run until cancelled, and start again after ``fluvial apply`` or a new certificate. ``started`` is called each time.
+
+    Raises:
+        FluvialError: a service cannot start, or has failed.
+    """
+    check_generation(settings, catalog)
+    while True:
+        deployment = read_deployment(settings)
+        tasks: list[asyncio.Task[str | None]] = [
+            asyncio.create_task(wait_for_revision(settings, deployment.revision)),
+            asyncio.create_task(watch_rotation(settings)()),
+        ]
+        if (deployed := deployed_settings(settings, catalog, deployment)) is None:
+            log.warning("no pipeline is left: waiting until the deployment changes")
+            started()
+        else:
+            tasks.append(asyncio.create_task(run_together(deployed, catalog, started=started)))
+        try:
+            ended, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await _stop(tasks)
+        if (reason := ended.pop().result()) is None:
+            return
+        log.warning("%s: restarting", reason)
+
+
+async def catch_up(settings: Settings, catalog: Catalog) -> None:
+    """Do what ``fluvial run --until-caught-up`` does.
+
+    Raises:
+        FluvialError: a service cannot start, or has failed.
+    """
+    check_generation(settings, catalog)
+    await run_until_caught_up(settings, catalog)
+
+
+async def _stop(tasks: "list[asyncio.Task[str | None]]") -> None:
+    for task in tasks:
+        task.cancel()
+    for result in await asyncio.gather(*tasks, return_exceptions=True):
+        if isinstance(result, Exception):
+            raise result

@@ -1,0 +1,77 @@
+"""Two deployments in one asyncio program, without environment variables and files."""
+
+import asyncio
+import gc
+import signal
+import threading
+from datetime import timedelta
+
+import pytest
+
+from fluvial import Count, Declaration, Fluvial, Max, Pipeline
+from fluvial.errors import PipelineError, ProvisioningError
+from support.deployment import configured, separate_deployment
+from support.rooms import MINUTE, NOON, READINGS, ROOM_MINUTE, ROOMS, SCHEMA
+
+pytestmark = pytest.mark.integration
+
+# The same names with another meaning.
+PEAKS = Declaration(
+    Pipeline(
+        READINGS, key="room", window=MINUTE, aggregates={"n": Count(), "peak": Max("celsius")}, table="room_minute"
+    ),
+    schemas=SCHEMA,
+)
+
+
+def readings(room: str, *values: float) -> list[dict]:
+    """Return readings 20 seconds apart, the newest first."""
+    times = [NOON + timedelta(seconds=20 * i) for i in range(len(values))]
+    return [{"room": room, "event_time": t, "celsius": v} for t, v in zip(times, values, strict=True)][::-1]
+
+
+async def wait_for_rows(app: Fluvial, table: str, *keys: str, **expected: list) -> None:
+    rows = None
+    try:
+        async with asyncio.timeout(120):
+            while rows != expected:
+                await asyncio.sleep(0.2)
+                rows = (await app.query(table, *keys, start=NOON, end="2026-03-02", columns=list(expected))).to_pydict()
+    except TimeoutError:
+        assert rows == expected
+
+
+async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("FLUVIAL_UNKNOWN", "an error for commands")
+    cluster = configured(cluster_settings, kafka={"partitions": 2})
+    process_state = signal.getsignal(signal.SIGTERM), gc.get_freeze_count()
+    with separate_deployment(cluster, "means") as first, separate_deployment(cluster, "peaks") as second:
+        async with Fluvial(ROOMS, first) as means, Fluvial(PEAKS, second) as peaks:
+            with pytest.raises(ProvisioningError, match="does not exist"):
+                await means.run()
+            await asyncio.gather(means.provision(), peaks.provision())
+            assert (await peaks.provision()).count("created") == 0
+            with pytest.raises(PipelineError, match="publish to one of rooms"):
+                await means.publish("room", [])
+
+            assert await means.backfill(READINGS, readings("hall", 1, 2, 6, 10) + readings("attic", 5)) == 5
+            async with means.running(), peaks.running():
+                assert signal.getsignal(signal.SIGTERM) == process_state[0]
+                await peaks.backfill("rooms", readings("hall", 7, 9))
+                await wait_for_rows(means, "room_minute", "hall", mean=[3.0, 10.0], final=[True, True])
+                await wait_for_rows(means, "house_minute", n=[4, 1], final=[True, True])
+                await wait_for_rows(peaks, "room_minute", "hall", n=[2], peak=[9.0], final=[True])
+
+            late = {"room": "hall", "event_time": NOON + timedelta(seconds=1), "celsius": 11.0}
+            await means.publish(READINGS, [late])
+            await means.catch_up()
+            rows = await means.query(ROOM_MINUTE, "attic", "hall", start="2026-03-01", end="2026-03-02", columns="mean")
+            assert rows.to_pydict() == {"room": ["attic", "hall", "hall"], "mean": [5.0, 5.0, 10.0]}
+
+    assert gc.get_freeze_count() <= process_state[1]
+    assert asyncio.all_tasks() == {asyncio.current_task()}
+    assert [
+        thread.name for thread in threading.enumerate() if thread.name.startswith(f"fluvial-{first.worker.group}")
+    ] == []
+    assert list(tmp_path.iterdir()) == []
