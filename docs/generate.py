@@ -5,7 +5,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from generated import api, commands, metrics, settings, topics
+from generated import api, commands, metrics, python, settings, topics
 
 REFERENCE = Path(__file__).parent / "reference"
 
@@ -16,6 +16,7 @@ def pages() -> dict[Path, str]:
         REFERENCE / "api.md": api.page(),
         REFERENCE / "cli.md": commands.page(),
         REFERENCE / "metrics.md": metrics.page(),
+        REFERENCE / "python.md": python.page(),
         REFERENCE / "settings.md": settings.page(),
         REFERENCE / "topics-and-schemas.md": topics.page(),
     }

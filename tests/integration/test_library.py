@@ -5,12 +5,14 @@ import gc
 import signal
 import threading
 from datetime import timedelta
+from pathlib import Path
 
 import pytest
 
 from fluvial import Count, Declaration, Fluvial, Max, Pipeline
 from fluvial.errors import PipelineError, ProvisioningError
 from support.deployment import configured, separate_deployment
+from support.markdown import steps
 from support.rooms import MINUTE, NOON, READINGS, ROOM_MINUTE, ROOMS, SCHEMA
 
 pytestmark = pytest.mark.integration
@@ -75,3 +77,14 @@ async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, t
         thread.name for thread in threading.enumerate() if thread.name.startswith(f"fluvial-{first.worker.group}")
     ] == []
     assert list(tmp_path.iterdir()) == []
+
+
+def test_the_program_of_the_guide_prints_what_it_shows(cluster_settings, capsys):
+    program, command = steps(Path(__file__).parents[2] / "docs" / "library.md")
+    module = {"__name__": "rooms"}
+    exec(program.text, module)
+    with separate_deployment(configured(cluster_settings, kafka={"partitions": 1}), "guide") as settings:
+        module["SETTINGS"] = settings
+        asyncio.run(module["main"]())
+
+    command.check(capsys.readouterr().out)

@@ -1,0 +1,167 @@
+"""The reference of the Python API, generated from the signatures and docstrings of what the package exports."""
+
+import ast
+import dataclasses
+import importlib
+import inspect
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+import fluvial
+from fluvial import errors
+
+from . import NOTE, cell
+
+HEAD = f"""{NOTE}
+
+# Python API
+
+Everything is imported from `fluvial`, unless its name has another module. Guides: [library](../library.md),
+[declarations](../declarations.md), [aggregates](../aggregates.md), [devices](../devices.md).
+"""
+# By the module that exports the names. Those of other modules are declarations.
+SECTIONS = {
+    "fluvial.library": "Library",
+    "fluvial.query": "Library",
+    "": "Declarations",
+    "fluvial.declare.windows": "Windows",
+    "fluvial.aggregates": "Aggregates",
+    "fluvial.declare.alert_rules": "Alert rules",
+    "fluvial.client": "Clients of the gateway",
+}
+# Their `__all__` is public too.
+MODULES = {"fluvial.testing": "Tests without servers"}
+# The public methods of other classes are for the planner and the engine.
+WITH_METHODS = ("fluvial.library", "fluvial.client", "fluvial.testing", "fluvial.sql")
+TABLES = {"Args": "argument", "Attributes": "attribute", "Raises": "error"}
+LINE_WIDTH = 100
+
+
+def page() -> str:
+    """Return the whole page."""
+    sections: dict[str, dict[str, Any]] = {title: {} for title in (*SECTIONS.values(), *MODULES.values())}
+    for module, names in fluvial._EXPORTS.items():
+        sections[SECTIONS.get(module, SECTIONS[""])] |= {name: getattr(fluvial, name) for name in names}
+    for module, title in MODULES.items():
+        imported = importlib.import_module(module)
+        sections[title] |= {f"{module}.{name}": getattr(imported, name) for name in imported.__all__}
+    lines = [HEAD]
+    for title, exported in sections.items():
+        lines += [f"## {title}", ""]
+        for name in sorted(exported):
+            lines += _entry(name, exported[name])
+    lines += ["## Errors", "", "These are in `fluvial.errors`. Each has a `message`, and the next step in `hint`.", ""]
+    lines += ["| error | meaning |", "|---|---|"]
+    for name, kind in vars(errors).items():
+        if inspect.isclass(kind):
+            lines.append(f"| `{name}` | {cell(str(kind.__doc__).splitlines()[0])} |")
+    return "\n".join(lines) + "\n"
+
+
+def _entry(name: str, exported: Any) -> Iterator[str]:
+    yield from (f"### {name}", "")
+    if not (inspect.isclass(exported) or inspect.isfunction(exported)):
+        yield from (f"Another name of `{exported}`.".replace("typing.", "").replace("collections.abc.", ""), "")
+        return
+    short_name = name.rpartition(".")[2]
+    if inspect.isfunction(exported):
+        yield from _signature(short_name, _definition(exported))
+    elif parameters := _constructor(exported):
+        yield from _code(short_name, parameters)
+    yield from _docstring(exported.__doc__ or "")
+    if inspect.isclass(exported) and exported.__module__.startswith(WITH_METHODS):
+        for node in _definition(exported).body:
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and not node.name.startswith("_"):
+                yield from (f"#### {short_name}.{node.name}", "")
+                yield from _signature(node.name, node)
+                yield from _docstring(ast.get_docstring(node) or "")
+
+
+@cache
+def _module_tree(name: str) -> ast.Module:
+    return ast.parse(inspect.getsource(importlib.import_module(name)))
+
+
+def _definition(defined: Any) -> Any:
+    """Return the source of a class or function: evaluated annotations would lose their short names."""
+    return next(node for node in _module_tree(defined.__module__).body if getattr(node, "name", "") == defined.__name__)
+
+
+def _constructor(kind: type) -> list[str]:
+    """Return the parameters of a class: those of its ``__init__``, also one for type checkers, or else its fields."""
+    for node in ast.walk(_definition(kind)):
+        if isinstance(node, ast.FunctionDef) and node.name == "__init__":
+            return _parameters(node)
+    if not dataclasses.is_dataclass(kind):
+        return []
+    types = {
+        node.target.id: ast.unparse(node.annotation)
+        for base in reversed(kind.__mro__)
+        if base.__module__.startswith("fluvial")
+        for node in _definition(base).body
+        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name)
+    }
+    fields = [field for field in dataclasses.fields(kind) if field.init and field.name != "merges_states"]
+
+    def describe(field: dataclasses.Field[Any]) -> str:
+        default = "" if field.default is dataclasses.MISSING else f" = {_short_repr(field.default)}"
+        default = default if field.default_factory is dataclasses.MISSING else " = ..."
+        return f"{field.name}: {types[field.name]}{default}"
+
+    keywords = [describe(field) for field in fields if field.kw_only]
+    return [*(describe(field) for field in fields if not field.kw_only), *(["*", *keywords] if keywords else [])]
+
+
+def _short_repr(value: Any) -> str:
+    return f"{type(value).__name__}()" if dataclasses.is_dataclass(value) else repr(value)
+
+
+def _parameters(function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
+    def describe(argument: ast.arg, default: ast.expr | None) -> str:
+        annotation = argument.annotation
+        is_quoted = isinstance(annotation, ast.Constant) and isinstance(annotation.value, str)
+        kind = f": {annotation.value if is_quoted else ast.unparse(annotation)}" if annotation else ""
+        return f"{argument.arg}{kind}" + (f" = {ast.unparse(default)}" if default else "")
+
+    declared = function.args
+    defaults = [None] * (len(declared.args) - len(declared.defaults)) + declared.defaults
+    parameters = [describe(a, d) for a, d in zip(declared.args, defaults, strict=True) if a.arg != "self"]
+    if declared.vararg or declared.kwonlyargs:
+        parameters.append("*" + (describe(declared.vararg, None) if declared.vararg else ""))
+    parameters += map(describe, declared.kwonlyargs, declared.kw_defaults)
+    return parameters + ([f"**{describe(declared.kwarg, None)}"] if declared.kwarg else [])
+
+
+def _signature(name: str, function: ast.FunctionDef | ast.AsyncFunctionDef) -> list[str]:
+    decorators = {ast.unparse(decorator) for decorator in function.decorator_list}
+    result = ast.unparse(function.returns) if function.returns else "None"
+    if "property" in decorators:
+        return ["```text", f"{name}: {result}", "```", ""]
+    if "asynccontextmanager" in decorators:
+        return _code(f"async with {name}", _parameters(function))
+    prefix = "await " if isinstance(function, ast.AsyncFunctionDef) else ""
+    return _code(prefix + name, _parameters(function), "" if result == "None" else f" -> {result}")
+
+
+def _code(name: str, parameters: list[str], result: str = "") -> list[str]:
+    lines = [f"{name}({', '.join(parameters)}){result}"]
+    if len(lines[0]) > LINE_WIDTH:
+        lines = [f"{name}(", *(f"    {parameter}," for parameter in parameters), f"){result}"]
+    return ["```text", *lines, "```", ""]
+
+
+def _docstring(text: str) -> Iterator[str]:
+    """Yield a docstring as Markdown, with a table for each of its sections."""
+    for paragraph in inspect.cleandoc(text).replace("``", "`").split("\n\n"):
+        title, _, body = paragraph.partition(":\n")
+        if title not in TABLES:
+            yield from (f"Returns {body.strip()}" if title == "Returns" else paragraph, "")
+            continue
+        yield from (f"| {TABLES[title]} | meaning |", "|---|---|")
+        for item in re.split(r"\n(?=    \S)", body):
+            names, _, meaning = item.strip().partition(": ")
+            if not meaning.startswith("set by the planner"):
+                yield f"| {', '.join(f'`{name}`' for name in names.split(', '))} | {cell(meaning)} |"
+        yield ""
