@@ -13,6 +13,7 @@ from fluvial.engine.layout import (
     EVENTS,
     HEAP,
     IDENTITIES,
+    NO_TIME,
     ROWS,
     SESSION,
     SESSION_END,
@@ -67,6 +68,7 @@ class SessionWindows(ClosingWindows):
             free_events=np.arange(FEWEST_EVENTS),
             identities=_new_identities(FEWEST_IDENTITIES),
             heap=np.zeros(FEWEST_EVENTS, SESSION_END),
+            former_starts=np.empty(0, np.int64),
         )
         self.arrays.state["free"], self.arrays.state["free_events"] = FEWEST_SESSIONS, FEWEST_EVENTS
 
@@ -84,7 +86,8 @@ class SessionWindows(ClosingWindows):
         return rows
 
     def _begin_batch(self, inputs: Sequence[Inputs], count: int) -> None:
-        self.arrays = self.arrays._replace(record_inputs=self.accumulators.as_words(inputs, count))
+        words = self.accumulators.as_words(inputs, count)
+        self.arrays = self.arrays._replace(record_inputs=words, former_starts=np.full(count, NO_TIME))
 
     def _fold(self, records: Records, inputs: Sequence[Inputs], first: int, out: Output) -> tuple[int, Rows]:
         done = int(fold(records, first, self.config, self.arrays, out))
@@ -97,7 +100,7 @@ class SessionWindows(ClosingWindows):
         return Rows(rows, self.accumulators.run(tape, self.accumulators.from_words(words[FIRST_INPUT:])))
 
     def _end_batch(self) -> None:
-        self._begin_batch(self.accumulators.no_inputs(), 0)
+        self.arrays = self.arrays._replace(record_inputs=self.accumulators.as_words(self.accumulators.no_inputs(), 0))
         self.accumulators.forget_unused_texts(self.arrays.event_inputs)
 
     def _extent(self, keys: int) -> Extent:

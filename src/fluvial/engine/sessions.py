@@ -27,7 +27,8 @@ class SessionArrays(NamedTuple):
     ``identities`` is an open-addressing table of (event, its offset); ``heap`` has the ends of sessions, the least first,
     and is only used when the partition's time closes sessions. The inputs of the aggregates are words:
     ``record_inputs`` [inputs, records] of the batch, ``event_inputs`` [events, inputs], and ``tape_inputs``
-    [`FIRST_INPUT` + inputs, steps] of the events on the tape.
+    [`FIRST_INPUT` + inputs, steps] of the events on the tape. ``former_starts`` has, for each record of the batch, the start
+    that it has taken from a session by extending or merging it; otherwise `NO_TIME`. No event takes two.
     """
 
     state: Table
@@ -43,6 +44,7 @@ class SessionArrays(NamedTuple):
     free_events: I64
     identities: Table
     heap: Table
+    former_starts: I64
 
 
 @inlined
@@ -90,7 +92,7 @@ def _fold_event(i, closed_through, records, config, arrays, out):
             arrays.windows[repeated].duplicates += 1
             state.duplicates += 1
             return NOTHING
-    session = _session_of(key, time, config, arrays)
+    session = _session_of(i, key, time, config, arrays)
     state.free_events -= 1
     event = arrays.free_events[state.free_events]
     e, s = arrays.events[event], arrays.windows[session]
@@ -149,13 +151,15 @@ def _find_identity(key, time, a, b, config, arrays):
 
 
 @internal
-def _session_of(key, time, config, arrays):
-    """Return the session that an event joins: a new one, or the one into which all sessions near it are merged."""
+def _session_of(i, key, time, config, arrays):
+    """Return the session that record i joins: a new one, or the one into which all sessions near it are merged."""
     state, keys, sessions = arrays.state[0], arrays.keys, arrays.windows
     joined, session = np.int64(-1), keys[key].windows
     while session >= 0:
         following = sessions[session].next
         if _is_near(sessions[session], time, config.size):
+            if time < sessions[session].start:
+                arrays.former_starts[i] = sessions[session].start
             joined = session if joined < 0 else _merge(joined, session, arrays)
         session = following
     if joined >= 0:

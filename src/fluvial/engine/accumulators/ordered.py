@@ -8,7 +8,7 @@ they pass through the baseline and through a second state, from which the rows o
 """
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -19,10 +19,10 @@ from fluvial.declare.windows import Window
 from fluvial.engine.accumulators.base import Context, Extent, Inputs, RecordAccumulator
 from fluvial.engine.accumulators.methods import template_name
 from fluvial.engine.layout import ADD, AHEAD_STEPS, CLOSE, READING, SKIP, SMALLEST_CLASS, Table, fields, grown, mapped
-from fluvial.engine.regions import Regions, allocate, copy_region, free_region, has_room, release
+from fluvial.engine.regions import Regions, allocate, copy_region, free_region, has_room, ranges, release
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
-from fluvial.records import I64, Column
+from fluvial.records import I64, Column, Mask
 
 # Two states of each key only save time: `before` has passed its first readings, and `inside` those up to some point of
 # the window that starts at `inside_start`. A number of 0 readings means that the state has to be computed again.
@@ -34,6 +34,14 @@ SETTLED = fields("start exists")
 FEWEST_READINGS_TO_SETTLE = 128
 
 add_event = open_window = close_window = template_name
+
+
+class Readings(NamedTuple):
+    """Readings by ascending key id, and then in the order in which their key's state gets them."""
+
+    keys: I64
+    times: I64
+    values: NDArray[np.float64]
 
 
 @internal
@@ -167,6 +175,24 @@ def _settle(keys, starts, ends, partition_time, disorder_ms, parameters, key_sta
         _drop_first(count, header, all_progress[key], regions, readings)
 
 
+def _continue_baselines(keys, times, values, stop_keys, stop_times, parameters, baselines, states):
+    at = 0
+    for stop in range(len(stop_keys)):
+        key = stop_keys[stop]
+        while at < len(keys) and (keys[at] < key or (keys[at] == key and times[at] < stop_times[stop])):
+            state = baselines[keys[at]]
+            state.count += 1
+            add_event(parameters[0], state, times[at], values[at])
+            at += 1
+        states[stop] = baselines[key]
+
+
+def _open_windows(starts, parameters, states):
+    for at in range(len(states)):
+        states[at].count = 0
+        open_window(parameters[0], states[at], starts[at])
+
+
 class OrderedAccumulator(RecordAccumulator):
     """For each key, the readings of its open windows and the state after all earlier ones."""
 
@@ -209,6 +235,33 @@ class OrderedAccumulator(RecordAccumulator):
         kernel = self.kernel(_settle, add_event=kind.add, open_window=kind.open)  # type: ignore[attr-defined]
         limits = keys, starts, window.end_of(starts), partition_time, disorder_ms
         kernel.run(self.label(self.name), *limits, self.parameters, self._key_states(), regions, readings)
+
+    def has_settled(self, keys: I64, times: I64) -> Mask:
+        """Return for each key whether its baseline has passed readings of a window that starts at its time or later."""
+        settled = grown(self._settled, int(keys.max(initial=0)) + 1, _new_settled)[keys]
+        has_settled: Mask = (settled["exists"] == 1) & (settled["start"] >= times)
+        return has_settled
+
+    def open_readings(self) -> Readings:
+        """Return the readings that the baselines have not passed yet."""
+        regions = self.regions.arrays
+        counts = regions.headers["count"]
+        readings = regions.arena.view(READING)[ranges(regions.headers["first"], counts)]
+        return Readings(np.repeat(np.arange(len(counts)), counts), readings["time"].copy(), readings["value"].copy())
+
+    def states_at(self, keys: I64, times: I64, readings: Readings) -> Table:
+        """Return the baselines of keys after their readings before some times. Both ascend like those of the readings."""
+        add = type(self.aggregate).add  # type: ignore[attr-defined]
+        kernel, states = self.kernel(_continue_baselines, add_event=add), np.empty(len(keys), self.blank.dtype)
+        kernel.run(self.label(self.name), *readings, keys, times, self.parameters, self.states.copy(), states)
+        return states
+
+    def opened(self, states: Table, starts: I64) -> Table:
+        """Return states as windows that begin at these times get them: without what belongs to earlier windows."""
+        kernel = self.kernel(_open_windows, open_window=type(self.aggregate).open)  # type: ignore[attr-defined]
+        states = states.copy()
+        kernel.run(self.label(self.name), starts, self.parameters, states)
+        return states
 
     def owners(self, extent: Extent) -> int:
         return extent.keys
