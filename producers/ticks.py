@@ -36,7 +36,7 @@ from fluvial.arrow_columns import spans_from_arrow, spans_to_arrow
 from fluvial.columns import spans_from_strings
 from fluvial.declare.durations import HOUR_MS
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import event_topic_of, lineage
+from fluvial.declare.plans import event_topics_of, lineage
 from fluvial.errors import PublishError
 from fluvial.metrics import LabelledCounter, MetricFamily
 from fluvial.records import EARLIEST_MS, I64, Spans
@@ -161,7 +161,7 @@ def completion_ticks(
     """
     completed = [
         steps
-        for steps in (lineage(p, pipelines) for p in pipelines if event_topic_of(p, pipelines) == topic)
+        for steps in (lineage(p, pipelines) for p in pipelines if topic in event_topics_of(p, pipelines))
         if all(step.closed_by == "import" and step.window.has_history for step in steps)
     ]
     per_partition = np.full(partitions, NO_TICK, np.int64)
@@ -213,7 +213,7 @@ def closing_instant(times: I64, steps: Sequence[Pipeline]) -> I64:
     for step in reversed(steps[:-1]):
         # A step announces an instant when all of its windows that start before it are final: rule R22.
         instant = step.window.last_end(instant - 1) + step.lateness_ms
-    return instant
+    return instant + (steps[0].stream_join.delay_ms if steps[0].stream_join else 0)
 
 
 def _last_closable(steps: Sequence[Pipeline], now_ms: int) -> int:

@@ -2,7 +2,7 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Set
 from contextlib import asynccontextmanager
 
 from faust.types import TP
@@ -21,13 +21,22 @@ log = logging.getLogger(__name__)
 # A live batch of the same partition waits for at most one batch of this size.
 FETCH_BYTES = 512 << 10
 POLL_SECONDS = 0.5
+WAITING_SECONDS = 0.05
 RETRY_SECONDS = 2.0
 
 
 class CatchUpReader:
     """Passes the records of stages that are catching up to ``process``, one batch at a time, in the background."""
 
-    def __init__(self, app: BatchApp, kafka: KafkaSettings, process: Callable[[FetchedBatch], Awaitable[None]]) -> None:
+    def __init__(
+        self,
+        app: BatchApp,
+        kafka: KafkaSettings,
+        process: Callable[[FetchedBatch], Awaitable[None]],
+        waiting: Callable[[], Set[TP]] = frozenset,
+    ) -> None:
+        """``waiting`` returns the partitions that should not be read for now."""
+        self._waiting = waiting
         self._app = app
         self._kafka = kafka
         self._process = process
@@ -87,7 +96,11 @@ class CatchUpReader:
                 del stages[tp]
         reader.start(starts)
         while stages and self._app.failure is None:
-            for batch in await reader.fetch(POLL_SECONDS):
+            if not (readable := stages.keys() - self._waiting()):
+                await asyncio.sleep(WAITING_SECONDS)
+                continue
+            seconds = POLL_SECONDS if len(readable) == len(stages) else WAITING_SECONDS
+            for batch in await reader.fetch(seconds, readable):
                 tp = TP(batch.topic, batch.partition)
                 if tp not in stages:  # fetched before its partition had caught up
                     continue

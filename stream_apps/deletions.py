@@ -2,15 +2,11 @@
 
 from collections.abc import Mapping
 
-import numpy as np
-
 from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import ColumnSpec
-from fluvial.columns import double_lists, doubles, longs, repeat_text, string_lists
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.keys import record_keys
 from fluvial.records import Column
-from fluvial.stream_apps.encoding import EncodedRecords
+from fluvial.stream_apps.encoding import EncodedRecords, blank_column
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord
 
@@ -28,19 +24,3 @@ def encode_deletions(pipeline: Pipeline, encoder: Encoder, rows: Mapping[str, Co
     headers = ((DELETED_HEADER, b"true"),)
     records = [ProducerRecord(key, value, headers) for key, value in zip(keys.tolist(), values.tolist(), strict=True)]
     return EncodedRecords(pipeline.result_topic, records)
-
-
-def blank_column(field: ColumnSpec, count: int) -> Column:
-    """Return nulls if the field allows them, and otherwise zeros, false, or empty texts and lists."""
-    is_required = field.null_index < 0
-    match field.kind:
-        case "long":
-            return longs(np.zeros(count), np.full(count, is_required))
-        case "double":
-            return doubles(np.zeros(count), np.full(count, is_required))
-        case "span":
-            return repeat_text("" if is_required else None, count)
-        case "strings":
-            return string_lists([[]] * count)
-        case "doubles":
-            return double_lists([[]] * count)

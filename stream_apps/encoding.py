@@ -3,12 +3,15 @@
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+import numpy as np
+
 from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import DatumWriter
+from fluvial.avro.schema import ColumnSpec, DatumWriter
+from fluvial.columns import double_lists, doubles, longs, repeat_text, string_lists
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.plans import TopicPlan
 from fluvial.engine.keys import record_keys
-from fluvial.records import Spans
+from fluvial.records import Column, Spans
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
@@ -70,7 +73,7 @@ def _encode_copies(
     """Yield the copies, and then a tick for every partition."""
     rekey = copies.rekey
     if copies.columns:
-        values = writers.encoders[rekey.topic].encode(copies.columns)
+        values = encode_with_blanks(writers.encoders[rekey.topic], copies.columns)
         yield EncodedColumns(rekey.topic, record_keys(copies.columns, rekey.key), values)
     if copies.watermark is not None:
         numbers = {TICK_HEADER: copies.watermark, UPSTREAM_HEADER: copies.partition}
@@ -78,3 +81,26 @@ def _encode_copies(
             numbers[GENERATION_HEADER] = copies.generation
         headers = tuple((name, b"%d" % number) for name, number in numbers.items())
         yield EncodedRecords(rekey.topic, [ProducerRecord(None, None, headers, partition=p) for p in range(partitions)])
+
+
+def encode_with_blanks(encoder: Encoder, columns: Mapping[str, Column]) -> Spans:
+    """Encode records of which only some fields are given; see `blank_column`."""
+    count = len(next(iter(columns.values())))
+    fields = encoder.layout.columns
+    return encoder.encode({f.name: columns[f.name] if f.name in columns else blank_column(f, count) for f in fields})
+
+
+def blank_column(field: ColumnSpec, count: int) -> Column:
+    """Return nulls if the field allows them, and otherwise zeros, false, or empty texts and lists."""
+    is_required = field.null_index < 0
+    match field.kind:
+        case "long":
+            return longs(np.zeros(count), np.full(count, is_required))
+        case "double":
+            return doubles(np.zeros(count), np.full(count, is_required))
+        case "span":
+            return repeat_text("" if is_required else None, count)
+        case "strings":
+            return string_lists([[]] * count)
+        case "doubles":
+            return double_lists([[]] * count)

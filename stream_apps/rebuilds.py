@@ -35,7 +35,7 @@ def operator_owners(plan: TopicPlan) -> dict[str, str]:
         owners |= {f"alert:{rule.name}": pipeline.name for rule in plan.alerts.get(pipeline.name, ())}
         for rekey in plan.forwards.get(pipeline.name, ()):
             owners[f"rekey:{rekey.topic}"] = owners[f"rekey:{rekey.topic}:{pipeline.name}"] = reader_of(rekey)
-    for rekey in plan.rekeys:
+    for rekey in (*plan.rekeys, *(joining.join_input for joining in plan.joined_by)):
         owners[f"rekey:{rekey.topic}"] = owners[reader_of(rekey)] = reader_of(rekey)
     return owners
 
@@ -54,9 +54,9 @@ class StageRebuilds:
         self._rereading: dict[str, Rebuild] = {
             operator: rebuild
             for operator, owner in self._owners.items()
-            if (rebuild := deployment.rebuilds.get(owner)) is not None
-            and rebuild.topic == plan.topic
-            and partition < len(rebuild.end_offsets)
+            if owner in deployment.rebuilds
+            for rebuild in deployment.rebuilds[owner].by_topic()
+            if rebuild.topic == plan.topic and partition < len(rebuild.end_offsets)
         }
         self._horizons = {p.name: horizon for p in plan.pipelines if (horizon := deployment.horizon(p.name))}
         self._event_time = plan.event_time

@@ -14,12 +14,16 @@ from fluvial.engine.snapshots import SnapshotBuffer
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.errors import CheckpointError
 from fluvial.records import EventColumns, RecordColumns, RowError, before_offset
+from fluvial.stream_apps.joins.inputs import JoinInput
+from fluvial.stream_apps.joins.operator import JoinOperator
+from fluvial.stream_apps.joins.pending import JoinRepairs
 from fluvial.stream_apps.operators.alerts import AlertOperator
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, StageOutput
 from fluvial.stream_apps.operators.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.operators.windows import RepeatingWindowOperator, WindowOperator, open_rows
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of
+from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.repair.state import RepairState
 from fluvial.stream_apps.silent_keys import closing_ticks, is_closed_by_ticks
 from fluvial.stream_apps.validation import Rejection, take_batch, validate_records
@@ -103,15 +107,20 @@ class PartitionStage:
         self.branches = [
             self._new_branch(self._new_repartition(EventRepartition, rekey, plan.event_time), [])
             for rekey in plan.rekeys
+            if rekey.join is None
         ]
+        for rekey in plan.joined_by:
+            generation = self.rebuilds.deployment.generation(reader_of(rekey))
+            side = JoinInput(rekey, plan.topic, partition=partition, generation=generation)
+            self.branches.append(self._new_branch(side, []))
         # By pipeline name.
         self.aggregations: dict[str, Aggregation] = {}
-        self.repairs: dict[str, RepairState] = {}
+        self._window_repairs: dict[str, RepairState] = {}
         for pipeline in plan.pipelines:
             windows = self._new_windows(WindowOperator, pipeline)
             self.aggregations[pipeline.name] = windows.aggregation
             if windows.repairs is not None:
-                self.repairs[pipeline.name] = windows.repairs
+                self._window_repairs[pipeline.name] = windows.repairs
             followers: list[Follower] = [
                 self._new_repartition(RowRepartition, rekey, "window_start")
                 for rekey in plan.forwards.get(pipeline.name, ())
@@ -121,6 +130,8 @@ class PartitionStage:
                 for rule in plan.alerts.get(pipeline.name, ())
             ]
             self.branches.append(self._new_branch(windows, followers))
+        self.repairs: dict[str, RepairState | JoinRepairs] = dict(self._window_repairs)
+        self.join = None if plan.join is None else self._add_join(plan.join)
 
     @property
     def next_offset(self) -> int:
@@ -151,6 +162,7 @@ class PartitionStage:
     def newest_ms(self) -> int | None:
         """The event time (epoch ms) that the partition has reached; None before the first event or tick."""
         times = [aggregation.windows.partition_time for aggregation in self.aggregations.values()]
+        times += [self.join.time] if self.join and self.join.time > -ENDLESS else []
         return max((time for time in times if time > NO_TIME), default=None)
 
     def skip(self, lost: int, first: int) -> None:
@@ -210,9 +222,9 @@ class PartitionStage:
 
     def open_rows(self) -> StageOutput:
         """Return early rows of all open windows, for the end of a bounded run."""
-        output = open_rows(self.aggregations.values())
+        output, repairs = open_rows(self.aggregations.values()), self._window_repairs
         output.rows[:] = [
-            (pipeline, self.repairs[pipeline.name].note_rows(rows) if pipeline.name in self.repairs else rows)
+            (pipeline, repairs[pipeline.name].note_rows(rows) if pipeline.name in repairs else rows)
             for pipeline, rows in output.rows
         ]
         output.rows.extend(self.unreplaced_rows().rows)
@@ -220,7 +232,9 @@ class PartitionStage:
 
     def unreplaced_rows(self) -> StageOutput:
         """Return the final rows that have waited for a repair in vain (R94). They count as published from now on."""
-        taken = ((self.aggregations[name].pipeline, r.take_unreplaced_rows()) for name, r in self.repairs.items())
+        taken = (
+            (self.aggregations[name].pipeline, r.take_unreplaced_rows()) for name, r in self._window_repairs.items()
+        )
         return StageOutput(rows=[(pipeline, rows) for pipeline, rows in taken if rows is not None])
 
     def overdue_rows(self, now: float) -> StageOutput:
@@ -268,25 +282,26 @@ class PartitionStage:
         records = ticks + aggregated + duplicates + late + dead-lettered + filtered (which is left out while it is 0).
         It counts everything before ``covered``, which is smaller while a new pipeline catches up. ``skipped`` are
         offsets that were deleted from the log before they were read; they are not among the records. For the counts of
-        repairs, see `RepairState.counts`. ``holds_rows`` is 1 while a backlog holds early rows back.
+        repairs, see `RepairState.counts`. ``holds_rows`` is 1 while a backlog holds early rows back. A join counts the events
+        that are in time as aggregated.
         """
-        return {
-            branch.head.name: {
-                "covered": branch.next_offset,
-                "records": branch.records,
-                **self.aggregations[branch.head.name].windows.counts,
-                **_conditions(self.aggregations[branch.head.name]),
-                "dead_lettered": branch.dead_lettered,
-                "skipped": self.skipped,
-                **(self.repairs[branch.head.name].counts if branch.head.name in self.repairs else {}),
-            }
-            for branch in self.branches
-            if branch.head.name in self.aggregations
-        }
+        ledger = {}
+        for branch in self.branches:
+            if (outcomes := self._outcomes(branch.head)) is not None:
+                name, counts = outcomes
+                ledger[name] = {
+                    "covered": branch.next_offset,
+                    "records": branch.records,
+                    **counts,
+                    "dead_lettered": branch.dead_lettered,
+                    "skipped": self.skipped,
+                    **(self.repairs[name].counts if name in self.repairs else {}),
+                }
+        return ledger
 
     def state_bytes(self) -> int:
         """Return the approximate size of a snapshot. Safe to call while records are processed."""
-        return sum(aggregation.state_bytes() for aggregation in self.aggregations.values())
+        return sum(part.state_bytes() for part in (*self.aggregations.values(), self.join) if part is not None)
 
     def snapshot_buffer(self) -> SnapshotBuffer:
         """Return memory for a snapshot. Safe to call while records are processed."""
@@ -353,6 +368,25 @@ class PartitionStage:
 
     def _new_branch(self, head: Operator, followers: list[Follower], repeats: Branch | None = None) -> Branch:
         return Branch(head, followers, self.rebuilds.first_offset(head.name), repeats=repeats)
+
+    def _add_join(self, pipeline: Pipeline) -> JoinOperator:
+        join = JoinOperator(
+            pipeline,
+            partition=self.partition,
+            generation=self.rebuilds.deployment.generation(pipeline.name),
+            upstream_partitions=self._upstream_partitions,
+        )
+        self.branches.append(self._new_branch(join, []))
+        self.repairs |= {pipeline.name: join.repairs} if join.repairs else {}
+        return join
+
+    def _outcomes(self, head: Operator) -> tuple[str, dict[str, int]] | None:
+        """Return the pipeline of an operator that has a line in the ledger, and its counts."""
+        if isinstance(head, JoinOperator):
+            return head.pipeline.name, head.counts
+        if (aggregation := self.aggregations.get(head.name)) is None:
+            return None
+        return head.name, {**aggregation.windows.counts, **_conditions(aggregation)}
 
     def _new_repartition(self, kind: type[_Repartition], rekey: Rekey, event_time: str) -> _Repartition:
         generation = self.rebuilds.deployment.generation(reader_of(rekey))
@@ -424,7 +458,7 @@ class PartitionStage:
             elif not follower.start_after(head["arrays"]) and branch.next_offset:
                 branch.followers.remove(follower)
                 windows = self._new_windows(RepeatingWindowOperator, self.aggregations[branch.head.name].pipeline)
-                windows.repeat(self.repairs.get(branch.head.name))
+                windows.repeat(self._window_repairs.get(branch.head.name))
                 windows.name = f"{follower.name}:{branch.head.name}"
                 self.branches.append(self._new_branch(windows, [follower], branch))
                 missing += [follower.name] if self._restore_branch(self.branches[-1], components) else []
@@ -443,7 +477,7 @@ class PartitionStage:
 
     def _refuse_moved_pipelines(self, components: Mapping[str, Any]) -> None:
         """Refuse a pipeline that has changed between reading this topic and reading copies: its rows have other offsets."""
-        repartitioned = [rekey.selection.name for rekey in self.plan.rekeys if rekey.selection is not None]
+        repartitioned = [r.selection.name for r in (*self.plan.rekeys, *self.plan.joined_by) if r.selection is not None]
         moved = [name for name in repartitioned if name in components]
         moved += [p.name for p in self.plan.pipelines if f"rekey:{p.repartition_topic}" in components]
         if moved:

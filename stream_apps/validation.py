@@ -48,7 +48,9 @@ def validate_records(
     message = f"field {plan.event_time} is before the year 1: a clock that was never set"
     refuse(events.ok & (time.values < EARLIEST_MS), "BeforeYearOne", message)
     if upstream_partitions:
-        is_named = upstream.valid & (upstream.values >= 0) & (upstream.values < upstream_partitions)
+        # The partitions of the two sides of a join have the even and the odd numbers.
+        numbers = upstream_partitions * (1 if plan.join is None else 2)
+        is_named = upstream.valid & (upstream.values >= 0) & (upstream.values < numbers)
         message = f"a tick of a rekeyed topic has no key and names one of {upstream_partitions} upstream partitions"
         refuse(tick.valid & (~is_named | (records.key.length >= 0)), "BadTick", message)
     else:

@@ -33,6 +33,8 @@ from fluvial.errors import SchemaError
 from fluvial.records import RecordColumns
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
+from fluvial.stream_apps.joins.matching import join_events, left_events, right_events
+from fluvial.stream_apps.operators.repartition import copy_events
 from fluvial.stream_apps.placement import Partitioning, key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -150,12 +152,14 @@ def _process_samples(
                 Decoder(schema, StaticSchemas({1: schema})),
                 limit=DeadLetterLimit(ratio=1.0, run=len(TIMES) + 1),
                 max_ahead_ms=0,
-                upstream_partitions=partitions[plan.upstream] if plan.upstream else 0,
+                upstream_partitions=plan.upstream_partitions(partitions),
                 partitioning=Partitioning(key_field[topic], partitions[topic]) if topic in key_field else None,
             )
             for _ in range(2)
         )
         encode_output(first.process(records), plan, writers, partitions)
+        if first.join is not None:
+            _join_samples(first, records, writers)
         encode_output(first.open_rows(), plan, writers, partitions)
         snapshot = first.state(first.snapshot_buffer())
         for component in snapshot["components"].values():
@@ -163,6 +167,15 @@ def _process_samples(
                 block_hashes(blocks_of(part), seed=1)
             component["arrays"] = arrays_of(component["arrays"])
         restarted.restore(snapshot)
+
+
+def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:
+    """Join records with themselves. The stage would only do that after ticks of both sides."""
+    rekey, copies, rows = stage.plan.rekeys[0], stage.validate(records)[0].events, np.arange(len(records))
+    assert rekey.join is not None
+    sides = left_events(rekey.join, copies, rows), right_events(rekey.join, copies, rows)
+    columns, _ = copy_events(rekey, join_events(rekey.join, *sides, rows, None), rekey.event_time, 0, 0)
+    writers.encoders[rekey.topic].encode(columns)
 
 
 def _records(plan: TopicPlan, schema: Any) -> RecordColumns:

@@ -25,6 +25,7 @@ from fluvial.stream_apps.checkpoint_writer import CheckpointWriter, worth_a_chec
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
 from fluvial.stream_apps.gap_hint import gap_hint
+from fluvial.stream_apps.joins.pacing import PACING_SECONDS, JoinPacer
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.placement import Partitioning
@@ -160,7 +161,8 @@ class Worker:
             fetch_bytes=FETCH_BYTES,
             buffered_batches=BUFFERED_BATCHES,
         )
-        self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch)
+        self._pacer = JoinPacer(clients.clock)
+        self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch, lambda: self._pacer.waiting_in_catch_up)
         host = RepairHost(
             partitions=lambda: list(self._states.values()),
             encoder=lambda stage: CorrectionEncoder(stage.plan, writers, partitions, self.deployment),
@@ -193,6 +195,8 @@ class Worker:
         ):
             seconds = settings.silence_seconds / SILENCE_SEARCHES
             self.app.timer(seconds, name="fluvial.silent-keys")(self._close_silent_keys)
+        if any(plan.join for plan in plans.values()):
+            self.app.timer(PACING_SECONDS, name="fluvial.joins")(self._pace_joins)
         if guard is not None:
             self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, guard.check))
         if self._key_fields:
@@ -365,6 +369,10 @@ class Worker:
             if deliveries := await publish_output(output, await self._ensure_publisher()):
                 start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
 
+    async def _pace_joins(self) -> None:
+        if self.app.flow_control.is_active():
+            self._pacer.pace(self.stages, self.app.consumer)
+
     async def _close_silent_keys(self) -> None:
         for state in list(self._states.values()):
             if self._is_following and not state.stage.is_backlog and self._clients.clock() >= self._ticks_not_before:
@@ -531,7 +539,7 @@ class Worker:
             limit=DeadLetterLimit(ratio=s.dead_letter_ratio, run=s.dead_letter_run),
             max_ahead_ms=int(s.max_ahead_seconds * 1000),
             generation=s.generation,
-            upstream_partitions=self._partitions[plan.upstream] if plan.upstream else 0,
+            upstream_partitions=plan.upstream_partitions(self._partitions),
             partitioning=Partitioning(key_field, self._partitions[tp.topic]) if key_field else None,
             rebuilds=StageRebuilds(plan, tp.partition, self.deployment, self._erased_for_rebuilds),
         )

@@ -37,6 +37,7 @@ _EXPORTS = {
     "fluvial.declare.alert_rules": ("AlertRule", "RateOfChange", "Silence", "Threshold", "ZScore"),
     "fluvial.declare.external": ("External",),
     "fluvial.declare.functions": ("Computed", "Events"),
+    "fluvial.declare.joins": ("Join",),
     "fluvial.declare.pipelines": ("Declaration", "Pipeline", "Rekey"),
     "fluvial.declare.tables": ("Table",),
     "fluvial.declare.topics": ("Topic",),
@@ -62,6 +63,7 @@ __all__ = [
     "Hopping",
     "Increase",
     "InvalidEventsError",
+    "Join",
     "Last",
     "Latest",
     "Max",
@@ -116,6 +118,7 @@ if TYPE_CHECKING:
     from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
     from fluvial.declare.external import External
     from fluvial.declare.functions import Computed, Events
+    from fluvial.declare.joins import Join
     from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
     from fluvial.declare.tables import Table
     from fluvial.declare.topics import Topic

@@ -1,12 +1,13 @@
 """Convert columns from Python values."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, TypeVar
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from fluvial.records import U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
+from fluvial.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists, take
 
 _Item = TypeVar("_Item", bound=np.generic)
 
@@ -62,6 +63,17 @@ def concat_columns(parts: Sequence[Any]) -> Column:
     if isinstance(first, StringLists):
         return StringLists(offsets, concat_spans(items))
     return DoubleLists(offsets, np.concatenate(items))
+
+
+def take_or_null(column: Column, rows: I64) -> Column:
+    """Return the given rows of a column; row −1 is null, or an empty list."""
+    if isinstance(column, Spans):
+        extended: Column = Spans(column.buffer, np.append(column.start, 0), np.append(column.length, -1))
+    elif isinstance(column, Doubles | Longs):
+        extended = type(column)(np.append(column.values, 0), np.append(column.valid, False))
+    else:
+        extended = replace(column, offsets=np.append(column.offsets, column.offsets[-1]))
+    return take(extended, np.where(rows < 0, len(column), rows))
 
 
 def doubles(values: ArrayLike, valid: Mask | None = None) -> Doubles:

@@ -25,7 +25,7 @@ class Copies:
         rekey: the declaration of the topic.
         partition: the upstream partition.
         generation: that of the worker.
-        columns: the records; empty if there are none.
+        columns: the records; empty if there are none. Fields without a column are null.
         watermark: the time (epoch ms) to announce to every partition of the topic after the records, if there is one.
     """
 

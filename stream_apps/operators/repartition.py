@@ -44,7 +44,7 @@ class Announcer:
     """
 
     def __init__(self) -> None:
-        self._announced = NO_TIME
+        self.announced = NO_TIME
         self._lookahead = deque[_SeenBatch]()
         self._lookahead_records = 0
 
@@ -55,9 +55,9 @@ class Announcer:
         else:
             self._lookahead.clear()
             self._lookahead_records = 0
-        if watermark <= self._announced:
+        if watermark <= self.announced:
             return None
-        self._announced = watermark
+        self.announced = watermark
         return watermark
 
     def _hold_back(self, batch: _SeenBatch) -> int:
@@ -89,11 +89,14 @@ class _Repartition:
 
     def _publish(self, flow: Flow, events: StageBatch, watermark: int) -> None:
         """Publish the copies of events, which are in the order of their offsets."""
-        columns, times = copy_events(self._rekey, events, self._event_time, self._partition, self._generation)
+        columns, times = self._copy(events)
         announced = self._announcer.next_watermark(flow, watermark, times)
         if len(times) or announced is not None:
             copies = Copies(self._rekey, self._partition, self._generation, columns if len(times) else {}, announced)
             flow.output.rekeyed.append(copies)
+
+    def _copy(self, events: StageBatch) -> tuple[dict[str, Column], I64]:
+        return copy_events(self._rekey, events, self._event_time, self._partition, self._generation)
 
 
 def copy_events(

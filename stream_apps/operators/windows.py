@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columns import longs, repeat_text
 from fluvial.declare.fingerprints import pipeline_fingerprint
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
-from fluvial.records import Column, RecordColumns, Spans, before_offset
+from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.records import Column, before_offset
+from fluvial.stream_apps.operators.late_events import late_events
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, StageOutput
 from fluvial.stream_apps.operators.row_selection import live_corrections, new_selection
 from fluvial.stream_apps.repair.state import RepairState
@@ -103,7 +103,8 @@ class WindowOperator:
         if not flow.is_backlog:
             self.release_rows(flow.output)
         if len(aggregated.late.record):
-            flow.output.late.append(self._late_events(flow.records, batch, aggregated))
+            pipeline, generation = self.aggregation.pipeline, self.aggregation.generation
+            flow.output.late.append(late_events(pipeline, generation, flow.records, batch, aggregated.late))
 
     def release_rows(self, output: StageOutput) -> None:
         """Add the rows that a backlog has held back to an output."""
@@ -133,27 +134,6 @@ class WindowOperator:
         is_due = self._forgets_keys and len(batch) and _period(batch.offset[0]) > _period(self.aggregation.last_offset)
         if is_due and self.aggregation.forget_keys() and self.repairs is not None:
             self.repairs.note_forgotten_keys()
-
-    def _late_events(
-        self, records: RecordColumns, batch: StageBatch, aggregated: Aggregated
-    ) -> tuple[Spans, dict[str, Column]]:
-        """Return the record keys and the columns of ``fluvial.LateEvent``."""
-        aggregation, late = self.aggregation, aggregated.late
-        offsets = batch.offset[late.record]
-        rows, n = np.searchsorted(records.offset, offsets), len(offsets)
-        keys = records.key.take(rows)
-        return keys, {
-            "pipeline": repeat_text(aggregation.pipeline.name, n),
-            "key": keys,
-            "source_topic": repeat_text(records.topic, n),
-            "source_partition": longs(np.full(n, aggregation.partition)),
-            "source_offset": longs(offsets),
-            "event_time": longs(batch.events.longs(aggregation.pipeline.event_time).values[late.record]),
-            "late_by_ms": longs(late.late_by_ms),
-            "closed_through": longs(late.closed_through),
-            "generation": longs(np.full(n, aggregation.generation)),
-            "payload": records.value.take(rows),
-        }
 
 
 class RepeatingWindowOperator(WindowOperator):

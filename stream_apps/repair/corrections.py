@@ -1,7 +1,8 @@
 """Corrected rows, and the records that carry them to the result topic and to the pipelines that read it."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
+from typing import Any
 
 import numpy as np
 
@@ -12,10 +13,10 @@ from fluvial.declare.plans import TopicPlan
 from fluvial.declare.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.engine.keys import record_keys
 from fluvial.engine.windows import StageBatch
-from fluvial.records import I64, Column, Longs, take
+from fluvial.records import I64, Column, Longs, Mask, take
 from fluvial.stream_apps.alert_corrections.messages import request_records
-from fluvial.stream_apps.deletions import blank_column, encode_deletions
-from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders
+from fluvial.stream_apps.deletions import encode_deletions
+from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_with_blanks
 from fluvial.stream_apps.operators.repartition import copy_events, rows_as_events
 from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.stream_apps.repair.versions import RETRACTION
@@ -49,6 +50,19 @@ class Correction:
         return without_states(self.pipeline, self.rows)
 
 
+@dataclass(frozen=True, slots=True)
+class JoinCorrection:
+    """New versions of joined events.
+
+    Attributes:
+        rekey: what copies them.
+        events: numbered by their offsets, with ``source_partition`` and ``source_offset`` as rows have them.
+    """
+
+    rekey: Rekey
+    events: StageBatch
+
+
 def without_states(pipeline: Pipeline, rows: Mapping[str, Column]) -> dict[str, Column]:
     """Return the columns of the result schema."""
     states = set(map(state_column, pipeline.named_aggregates))
@@ -71,9 +85,10 @@ class CorrectionEncoder:
     partitions: Mapping[str, int]
     deployment: Deployment
 
-    def encode(self, correction: Correction) -> list[Encoded]:
+    def encode(self, correction: Correction | JoinCorrection) -> list[Encoded]:
         """Return all records of a correction."""
-        return [*self.encode_rows(correction), *self.encode_copies(correction)]
+        rows = self.encode_rows(correction) if isinstance(correction, Correction) else ()
+        return [*rows, *self.encode_copies(correction)]
 
     def encode_alert_requests(self, correction: Correction, partition: int) -> list[Encoded]:
         """Return the records that make the worker correct its alerts. Publish them after Kafka has acknowledged the rows."""
@@ -95,43 +110,63 @@ class CorrectionEncoder:
         if len(correction.deleted["window_start"]):
             yield encode_deletions(pipeline, encoder, correction.deleted)
 
-    def encode_copies(self, correction: Correction) -> Iterator[Encoded]:
-        """Yield new versions of the final rows, and retractions, for each topic with copies of them (R95)."""
+    def encode_copies(self, correction: Correction | JoinCorrection) -> Iterator[Encoded]:
+        """Yield new versions of the final rows or joined events, and retractions, for each topic with copies of them (R95)."""
+        if isinstance(correction, JoinCorrection):
+            rekey, events = correction.rekey, correction.events
+            assert rekey.join is not None
+            assert rekey.selection is not None
+            constant = set(rekey.join.left_names) - {rekey.selection.explode}
+            yield from self._encode_versions(rekey, events, np.ones(len(events), np.bool_), constant)
+            return
         pipeline = correction.pipeline
         for rekey in self.plan.forwards.get(pipeline.name, ()):
-            rows, generation = _as_events(pipeline, correction.rows), self.deployment.generation(reader_of(rekey))
-            is_final = rows.events.longs("final").values == 1
-            copies, _ = copy_events(rekey, take_batch(rows, np.flatnonzero(is_final)), "window_start", 0, generation)
-            numbers = _values(copies, "upstream_offset")
-            if len(numbers):
-                copies |= _origin(rows, numbers)
-                values = self.writers.encoders[rekey.topic].encode(copies)
-                yield EncodedColumns(rekey.topic, record_keys(copies, rekey.key), values)
-            # A new version in the partition of the old one replaces it. Otherwise, it is unknown where the old one is.
-            if set(rekey.key) <= set(pipeline.key):
-                is_final[numbers] = False
-            for retracted in (take_batch(rows, np.flatnonzero(is_final)), _as_events(pipeline, correction.deleted)):
-                if len(retracted):
-                    yield self._retractions(rekey, retracted, generation)
+            rows, deleted = _as_events(pipeline, correction.rows), _as_events(pipeline, correction.deleted)
+            yield from self._encode_versions(rekey, rows, rows.events.longs("final").values == 1, set(pipeline.key))
+            if len(deleted):
+                yield self._retractions(rekey, deleted)
 
-    def _retractions(self, rekey: Rekey, rows: StageBatch, generation: int) -> EncodedRecords:
+    def _encode_versions(
+        self, rekey: Rekey, rows: StageBatch, is_copied: Mask, constant: Set[str | None]
+    ) -> Iterator[Encoded]:
+        """Yield the copies of some rows, and retractions. ``constant`` are the fields that all versions of a row share."""
+        generation = self.deployment.generation(reader_of(rekey))
+        copies, _ = copy_events(rekey, take_batch(rows, np.flatnonzero(is_copied)), rekey.event_time, 0, generation)
+        numbers = _values(copies, "upstream_offset")
+        if len(numbers):
+            copies |= _origin(rows, numbers)
+            values = self.writers.encoders[rekey.topic].encode(copies)
+            yield EncodedColumns(rekey.topic, record_keys(copies, rekey.key), values)
+        # A new version in the partition of the old one replaces it. Otherwise, it is unknown where the old one is.
+        if set(rekey.key) <= constant:
+            is_retracted = np.ones(len(rows), np.bool_)
+            is_retracted[numbers] = False
+            rows = take_batch(rows, np.flatnonzero(is_retracted))
+        if len(rows):
+            yield self._retractions(rekey, rows)
+
+    def _retractions(self, rekey: Rekey, rows: StageBatch) -> EncodedRecords:
         """Return a record for each row and partition. Fields that do not name the row are blank."""
-        count, encoder = len(rows), self.writers.encoders[rekey.topic]
+        count, generation = len(rows), self.deployment.generation(reader_of(rekey))
         key = rekey.row_key if rekey.row_key and rekey.selection is None else ()
-        known = {name: rows.events.columns[name] for name in (*key, "window_start", UPSTREAM_ROW, UPSTREAM_VERSION)}
+        known = {name: rows.events.columns[name] for name in (*key, rekey.event_time, UPSTREAM_ROW, UPSTREAM_VERSION)}
         known |= _origin(rows, np.arange(count))
         known["upstream_index"] = longs(np.full(count, RETRACTION))
         known["upstream_generation"] = longs(np.full(count, generation))
-        fields = encoder.layout.columns
-        values = encoder.encode({f.name: known[f.name] if f.name in known else blank_column(f, count) for f in fields})
+        values = encode_with_blanks(self.writers.encoders[rekey.topic], known)
         partitions = range(self.partitions[rekey.topic])
         records = [ProducerRecord(None, value, partition=p) for value in values.tolist() for p in partitions]
         return EncodedRecords(rekey.topic, records)
 
 
+def version_of(generation: Any, offset: Any) -> Any:
+    """Return the versions of rows or joined events; for numbers or arrays."""
+    return generation << _OFFSET_BITS | offset
+
+
 def _as_events(pipeline: Pipeline, rows: Mapping[str, Column]) -> StageBatch:
     """Return rows with their versions. Their offsets number them, so that the index of a copy numbers the row's items."""
-    versions = _values(rows, "generation") << _OFFSET_BITS | _values(rows, "source_offset")
+    versions = version_of(_values(rows, "generation"), _values(rows, "source_offset"))
     return rows_as_events(pipeline.key, rows, np.arange(len(versions)), longs(versions))
 
 

@@ -13,9 +13,10 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import FluvialError, PublishError
 from fluvial.records import RecordColumns, before_offset
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
-from fluvial.stream_apps.repair.recompute import Recomputation, Surroundings
+from fluvial.stream_apps.repair.jobs import AnyJob, start_recomputation
+from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.slices import Offsets, Read
-from fluvial.stream_apps.repair.state import Job, Settlement
+from fluvial.stream_apps.repair.state import Settlement
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.timestamps import readable_utc
 
@@ -170,23 +171,25 @@ class RepairService:
                 return
             # After the job was taken: a replay that starts later has all of its events.
             surroundings = await self._source.surroundings(job.pipeline, job.partition)
-            recomputation = Recomputation(job, stage, surroundings)
+            recomputation = start_recomputation(job, stage, surroundings)
             requests = recomputation.requests()
             while (request := await self._compute(name, next, requests, None)) is not None:
                 if not isinstance(request, Read):
                     request.offset = await self._source.seek(stage.plan.topic, job.partition, request.timestamp_ms)
                 elif not await self._read(name, partition, request):
                     return
-            encoder = self._host.encoder(stage)
+            encoder, corrected_rows = self._host.encoder(stage), []
             for correction in recomputation.corrections:
                 await self._host.publish(await self._compute(name, encoder.encode, correction))
-                await self._host.publish(encoder.encode_alert_requests(correction, job.partition))
+                if isinstance(correction, Correction):
+                    await self._host.publish(encoder.encode_alert_requests(correction, job.partition))
+                    corrected_rows.append(correction)
             failpoints.hit("worker.between-repair-and-settle")
             settlement = recomputation.settlement()
             async with partition.lock:
-                repairs.settle(job, settlement)
+                repairs.settle(job.index, settlement)
                 partition.has_new_repairs = True
-                self._host.settled(stage, recomputation.corrections)
+                self._host.settled(stage, corrected_rows)
             self.jobs += 1
             _report_unrepairable(job, settlement)
 
@@ -222,7 +225,7 @@ class RepairService:
         return any(other is partition for other in self._host.partitions())
 
 
-def _report_unrepairable(job: Job, settlement: Settlement) -> None:
+def _report_unrepairable(job: AnyJob, settlement: Settlement) -> None:
     entries = settlement.unrepairable
     if len(entries):
         log.warning(

@@ -236,8 +236,8 @@ class RepairState:
             index=self._index.copy(),
         )
 
-    def settle(self, job: Job, settlement: Settlement) -> None:
-        """Replace the entries of the last job, whose rows Kafka has acknowledged."""
+    def settle(self, index: TimeIndex, settlement: Settlement) -> None:
+        """Replace the entries of the last job, whose rows Kafka has acknowledged. ``index`` is that of the job."""
         remaining, taken = settlement.remaining.copy(), self._taken
         remaining["is_due"] |= np.isin(remaining["key"], taken["key"][taken["is_due"] == 1])
         finished = int(taken["events"].sum() - remaining["events"].sum())
@@ -249,9 +249,9 @@ class RepairState:
         self.unrepairable += unrepairable + int(((lost["events"] == 0) & (lost["reach"] > -ENDLESS)).sum())
         self._taken, self._entries = taken[:0], np.concatenate([self._entries, remaining])
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
-        self._withheld.discard(settlement.replaced, job.index.end)
+        self._withheld.discard(settlement.replaced, index.end)
         if len(self._index.blanks):
-            self._index.learn(job.index)
+            self._index.learn(index)
         if settlement.is_too_large:
             self._job_size = max(len(taken) // 2, 1)
         else:

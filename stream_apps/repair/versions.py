@@ -70,4 +70,4 @@ class Versions:
         return replace(batch, kind=np.where(self.is_superseded(batch), np.uint8(FILTERED), batch.kind))
 
     def _row_codes(self, batch: StageBatch) -> I64:
-        return combine(upstream_keys(batch, self._rekey).values, batch.events.longs("window_start").values)
+        return combine(upstream_keys(batch, self._rekey).values, batch.events.longs(self._rekey.event_time).values)

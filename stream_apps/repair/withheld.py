@@ -4,19 +4,16 @@ The next repair replaces them. They are only published if it cannot, so checkpoi
 """
 
 from collections.abc import Mapping
-from dataclasses import fields
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columns import concat_columns, spans_from_strings
+from fluvial.columns import concat_columns
 from fluvial.engine.keys import key_spans
-from fluvial.engine.snapshots import part_of, with_prefix
-from fluvial.records import I64, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists, take
+from fluvial.engine.stored_columns import compact, restore_columns, store_columns
+from fluvial.records import I64, Column, Longs, Mask, take
 from fluvial.stream_apps.repair.ranges import combine, hash_keys
-
-_KINDS: Mapping[str, type[Column]] = {kind.__name__: kind for kind in (Spans, Doubles, Longs, StringLists, DoubleLists)}
 
 
 def row_codes(key: tuple[str, ...], rows: Mapping[str, Column]) -> I64:
@@ -36,10 +33,12 @@ class WithheldRows:
 
     def add(self, rows: Mapping[str, Column]) -> None:
         """Add a copy of some rows."""
-        self._rows = {
-            name: _with_own_buffer(concat_columns([self._rows[name], column]) if self._rows else column)
-            for name, column in rows.items()
-        }
+        self._rows = compact(
+            {
+                name: concat_columns([self._rows[name], column]) if self._rows else column
+                for name, column in rows.items()
+            }
+        )
 
     def discard(self, codes: I64, before_offset: int) -> None:
         """Forget the rows with these `row_codes` that are older than a repair."""
@@ -52,16 +51,12 @@ class WithheldRows:
         return self._take(~np.isin(hash_keys(key_spans(self._rows, self._key)), keys)) if self._rows else None
 
     def state(self) -> dict[str, NDArray[Any]]:
-        """Return the rows as arrays, named ``<kind>.<column>.<field>``. These are never changed."""
-        arrays: dict[str, NDArray[Any]] = {}
-        for name, column in self._rows.items():
-            arrays |= with_prefix(f"{type(column).__name__}.{name}", _arrays_of(column))
-        return arrays
+        """Return the rows as arrays, which are never changed."""
+        return store_columns(self._rows)
 
     def restore(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         """Restore what `state` returned."""
-        columns = dict.fromkeys(tuple(name.split(".")[:2]) for name in arrays)
-        self._rows = {name: _column_of(_KINDS[kind], part_of(f"{kind}.{name}", arrays)) for kind, name in columns}
+        self._rows = restore_columns(arrays)
 
     def _take(self, is_taken: Mask) -> dict[str, Column] | None:
         if not is_taken.any():
@@ -75,31 +70,3 @@ def _values(rows: Mapping[str, Column], name: str) -> I64:
     column = rows[name]
     assert isinstance(column, Longs)
     return column.values
-
-
-def _with_own_buffer(column: Column) -> Column:
-    """Return a column that does not refer to the texts of all keys."""
-    if isinstance(column, StringLists):
-        return StringLists(column.offsets, spans_from_strings(column.items.tolist()))
-    return spans_from_strings(column.tolist()) if isinstance(column, Spans) else column
-
-
-def _arrays_of(column: Column) -> dict[str, NDArray[Any]]:
-    arrays: dict[str, NDArray[Any]] = {}
-    for field in fields(column):
-        part = getattr(column, field.name)
-        if isinstance(part, Spans):
-            arrays |= with_prefix(field.name, _arrays_of(part))
-        else:
-            arrays[field.name] = part.view(np.uint8) if field.name == "valid" else part
-    return arrays
-
-
-def _column_of(kind: type[Column], arrays: Mapping[str, NDArray[Any]]) -> Column:
-    parts: dict[str, Any] = {}
-    for name in (field.name for field in fields(kind)):
-        if name in arrays:
-            parts[name] = arrays[name].astype(np.bool_) if name == "valid" else arrays[name].copy()
-        else:
-            parts[name] = _column_of(Spans, part_of(name, arrays))
-    return kind(**parts)

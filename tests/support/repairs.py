@@ -12,9 +12,9 @@ from fluvial.declare.graph import Catalog
 from fluvial.engine.snapshots import arrays_of
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.repair.corrections import Correction
-from fluvial.stream_apps.repair.recompute import Recomputation, StartRange, Surroundings
+from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
+from fluvial.stream_apps.repair.recompute import StartRange, Surroundings
 from fluvial.stream_apps.repair.slices import Read
-from fluvial.stream_apps.repair.state import Job
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker, _primary_key, _rows
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -30,7 +30,7 @@ class SteppedWorker(MemoryWorker):
 
     def __init__(self, declaration: Declaration) -> None:
         super().__init__(Deployment(Catalog([declaration])))
-        self.topic = self._deployment.source(None)
+        self.topic = next(iter(self._deployment.catalog.event_topics))
         self.read_offsets = self.first_offset = 0
         self.ranges: list[StartRange] = []
         self.checkpoints: dict[Place, dict[str, Any]] = {}
@@ -90,7 +90,7 @@ class SteppedWorker(MemoryWorker):
                         self.checkpoint(place)
                     settlement = self._do_job(stage, job)
                     if rng.random() < 0.9:
-                        repairs.settle(job, settlement)
+                        repairs.settle(job.index, settlement)
             if rng.random() < 0.3:
                 self.checkpoint(place)
             elif rng.random() < 0.1:
@@ -106,10 +106,10 @@ class SteppedWorker(MemoryWorker):
             super()._process(place)
         self._apply_tombstones()
 
-    def _recompute(self, stage: PartitionStage, job: Job) -> Recomputation:
+    def _recompute(self, stage: PartitionStage, job: AnyJob) -> AnyRecomputation:
         log = self._logs[stage.plan.topic, stage.partition]
         first = self.first_offset if stage.plan.topic == self.topic else 0
-        recomputation = Recomputation(job, stage, Surroundings([(first, len(log))], ranges=self.ranges))
+        recomputation = start_recomputation(job, stage, Surroundings([(first, len(log))], ranges=self.ranges))
         for request in recomputation.requests():
             if not isinstance(request, Read):
                 continue  # all records have the same timestamp, so none is known to be older

@@ -395,8 +395,9 @@ class Auditor:
         names = ",".join(p.name for p in self._pipelines)
         worker = self._settings.worker.model_copy(update={"pipelines": names})
         lines = read_ledger(self._settings.model_copy(update={"worker": worker}), self._catalog, self._partitions)
-        audited = {p.name for p in self._pipelines}
-        found = {(line.topic, line.partition, line.pipeline): line for line in lines if line.pipeline in audited}
+        # A join has a line too, in the topic of its two sides. An audit begins with the joined events.
+        audited = {(p.source, p.name) for p in self._pipelines}
+        found = {(n.topic, n.partition, n.pipeline): n for n in lines if (n.topic, n.pipeline) in audited}
         if not found and self._partitions != EVERY_PARTITION:
             raise AuditError(
                 f"group {worker.group} has no checkpoint of {names} in these partitions",

@@ -14,6 +14,7 @@ from fluvial.declare.plans import TopicPlan
 from fluvial.errors import PipelineError
 from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.timestamps import ms_from_datetime
+from fluvial.transport.deployment import Rebuild
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
 
@@ -170,8 +171,15 @@ def _retention_overtakes(pipeline: Pipeline, deployed: Deployed) -> Iterator[str
     rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is None or rebuild.status != "log" or not rebuild.topic:
         return
-    operator = pipeline.name if rebuild.topic == pipeline.source else f"rekey:{pipeline.source}"
-    reached = {state.partition: state.next_offset for state in deployed.current(operator, pipeline.name)}
+    for part in rebuild.by_topic():
+        yield from _deleted_before_reading(pipeline, part, deployed)
+
+
+def _deleted_before_reading(pipeline: Pipeline, rebuild: Rebuild, deployed: Deployed) -> Iterator[str]:
+    first_copies = (*pipeline.copy_topics, pipeline.source)[0]
+    operator = pipeline.name if rebuild.topic == pipeline.source else f"rekey:{first_copies}"
+    states = deployed.current(operator, pipeline.name)
+    reached = {state.partition: state.next_offset for state in states if state.topic == rebuild.topic}
     for partition, first in enumerate(deployed.log(rebuild.topic).first_offsets[: len(rebuild.first_offsets)]):
         # The seed has the offset at which the workers continue after an archive.
         start = first if rebuild.archive else rebuild.first_offsets[partition]

@@ -272,8 +272,13 @@ class _ChangePlanner:
         return any(self._deployed.log(self._rebuilds.event_topic(step)).end_offsets)
 
     def _uses_archive(self, name: str) -> bool:
-        topic = self._rebuilds.event_topic(self._steps[name])
-        return bool(self._settings.worker.archive and self._rebuilds.reach(topic).archive)
+        step = self._steps[name]
+        return bool(self._settings.worker.archive and self._rebuilds.reach(step, self._event_topic(step)).archive)
+
+    def _event_topic(self, step: Step) -> str:
+        """Return the event topic of a step; of the two of a join, one that has lost its events."""
+        topics = self._rebuilds.event_topics(step)
+        return next((topic for topic in topics if topic in self._emptied), topics[0])
 
     def _repeated_replays(self, step: Step) -> int:
         if not isinstance(step.declared, Pipeline):
@@ -294,7 +299,7 @@ class _ChangePlanner:
     # --- rebuilds
 
     def _plan_rebuild(self, step: Step, reasons: Sequence[str]) -> Rebuild:
-        pipeline, event_topic = step.declared, self._rebuilds.event_topic(step)
+        pipeline, event_topic = step.declared, self._event_topic(step)
         if isinstance(pipeline, Pipeline) and event_topic in self._emptied:
             self._summary(pipeline)
         generation = self._next_generation(step)
@@ -350,7 +355,9 @@ class _ChangePlanner:
 
     def _removal(self, name: str) -> Rebuild:
         before = self._deployment.rebuilds.get(name, Rebuild("", 0))
-        return replace(before, raised_by=before.raised_by + 1, status="removed", topic="", archive="", is_held=False)
+        return replace(
+            before, raised_by=before.raised_by + 1, status="removed", topic="", archive="", is_held=False, right=None
+        )
 
     def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
         earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
@@ -381,9 +388,9 @@ class _ChangePlanner:
         limit, horizon = self._rebuilds.limits[step.name], rebuild.horizon
         windows = f"the windows from {iso_from_ms(horizon.complete_from)} on" if horizon else "all windows"
         if rebuild.topic:
-            records = sum(rebuild.end_offsets) - sum(rebuild.first_offsets)
+            logs = [f"{sum(r.end_offsets) - sum(r.first_offsets):,} records of {r.topic}" for r in rebuild.by_topic()]
             archive = f" and its archive in {rebuild.archive}" if rebuild.archive else ""
-            yield f"compute {windows}, from {records:,} records of {rebuild.topic}{archive}"
+            yield f"compute {windows}, from {' and '.join(logs)}{archive}"
         else:
             yield f"compute {windows}, from the new output of {step.upstream[-1]}"
         table = self._tables[step.name]
@@ -428,7 +435,7 @@ class _ChangePlanner:
             )
 
     def _newest_ms(self, step: Step) -> int:
-        topic = self._rebuilds.event_topic(step)
+        topic = self._event_topic(step)
         if topic in self._emptied:
             summary = self._summaries.get(step.name)
             return summary.first_open_start if summary else now_ms()
@@ -442,7 +449,7 @@ class _ChangePlanner:
         if not ends:
             return 0
         topic, first_end = self._rebuilds.event_topic(step), min(int(part.min()) for part in ends)
-        earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(topic).archive, first_end - 1)
+        earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(step, topic).archive, first_end - 1)
         return sum(int((part <= earliest).sum()) for part in ends)
 
     def _describe_unfinished(self, step: Step, rebuild: Rebuild) -> Change:

@@ -76,12 +76,14 @@ class RebuildProgress:
     def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
         if self._stretches is None:
             # Only now are the copies of the operators before it complete.
-            log, rebuild = read_logs(self._settings, [topic])[topic], self._deployment.rebuilds[name]
-            firsts = rebuild.first_offsets if rebuild.topic == topic and rebuild.first_offsets else log.first_offsets
+            log, rebuilds = read_logs(self._settings, [topic])[topic], self._deployment.rebuilds[name].by_topic()
+            firsts = next((r.first_offsets for r in rebuilds if r.topic == topic), ()) or log.first_offsets
             self._stretches = {
                 p: at for p, at in enumerate(zip(firsts, log.end_offsets, strict=False)) if at[0] < at[1]
             }
-        reached = {state.partition: state.next_offset for state in deployed.current(operator, name)}
+        reached = {
+            state.partition: state.next_offset for state in deployed.current(operator, name) if state.topic == topic
+        }
         checkpoints = deployed.checkpoints_of(topic)
         done = 0
         for partition, (first, end) in self._stretches.items():
@@ -93,7 +95,7 @@ class RebuildProgress:
         total = sum(end - first for first, end in self._stretches.values())
         ledger = Counter[str]()
         for partition in reached.keys() & checkpoints.keys():
-            ledger.update(checkpoints[partition].ledger.get(operator, {}))
+            ledger.update(checkpoints[partition].ledger.get(name, {}))
         settled = ledger["repaired"] + ledger["unrepairable"]
         if done == total and self._late_events is None:
             self._late_events = settled + ledger["repair_pending"]
@@ -116,5 +118,7 @@ def _operators(step: Step) -> list[tuple[str, str]]:
     declared = step.declared
     if not isinstance(declared, Pipeline):
         return [(f"rekey:{step.name}", step.input_topic)]
-    copying = [(f"rekey:{declared.source}", step.input_topic)] if declared.is_repartitioned else []
-    return [*copying, (step.name, declared.source)]
+    topics = declared.copy_topics
+    copying = [(f"rekey:{topics[0]}", topic) for topic in step.input_topics] if topics else []
+    joining = [(f"rekey:{topics[1]}", topics[0])] if declared.stream_join else []
+    return [*copying, *joining, (step.name, declared.source)]

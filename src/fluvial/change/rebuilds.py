@@ -16,7 +16,7 @@ from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.replay.sources import ArchiveSource, TopicSource
 from fluvial.settings import Settings
-from fluvial.transport.deployment import Horizon, Rebuild
+from fluvial.transport.deployment import Horizon, Rebuild, RightInput
 
 # So many earlier declarations of a pipeline are recognised as outdated.
 EARLIER_DIGESTS = 20
@@ -49,20 +49,25 @@ class RebuildPlanner:
         self._deployed = deployed
         self._rows = rows
         self._archive = archive
-        self._reaches: dict[str, Reach] = {}
+        self._reaches: dict[tuple[str, str], Reach] = {}
 
     def event_topic(self, step: Step) -> str:
-        """Return the event topic from which a step's input is derived."""
-        return self.steps[step.upstream[0]].input_topic if step.upstream else step.input_topic
+        """Return the event topic from which a step's input is derived; of a join, the left one."""
+        return self.event_topics(step)[0]
 
-    def reach(self, topic: str) -> Reach:
-        """Return how far back a topic can be read."""
-        if topic not in self._reaches:
+    def event_topics(self, step: Step) -> tuple[str, ...]:
+        """Return all event topics from which a step's input is derived."""
+        return (self.steps[step.upstream[0]] if step.upstream else step).input_topics
+
+    def reach(self, step: Step, topic: str) -> Reach:
+        """Return how far back a topic can be read for a step."""
+        # Archives are read one topic after the other, so a join would have to keep a whole side in memory.
+        archive = "" if self._plans[topic].upstream or len(self.event_topics(step)) > 1 else self._archive
+        if (topic, archive) not in self._reaches:
             rows, readers = self._rows, self._plans[topic].pipelines
             check_history = partial(rows.newest_deleted, readers) if rows else lambda *_: None
-            archive = "" if self._plans[topic].upstream else self._archive
-            self._reaches[topic] = asyncio.run(self._finder(topic).find_reach(archive, check_history))
-        return self._reaches[topic]
+            self._reaches[topic, archive] = asyncio.run(self._finder(topic).find_reach(archive, check_history))
+        return self._reaches[topic, archive]
 
     def restart_ms(self, topic: str) -> int:
         """Return the time from which a topic that was created again has the events of all its keys."""
@@ -102,7 +107,7 @@ class RebuildPlanner:
         if nearest is not None and nearest.name in self.limits:
             limit = self._limit_behind(step, nearest, self.limits[nearest.name])
         else:
-            reach, ends = self.reach(step.input_topic), self._deployed.log(step.input_topic).end_offsets
+            reach, ends = self.reach(step, step.input_topic), self._deployed.log(step.input_topic).end_offsets
             rebuild = replace(
                 rebuild,
                 topic=step.input_topic,
@@ -111,6 +116,10 @@ class RebuildPlanner:
                 archive=reach.archive,
             )
             limit = self._limit_of_log(step, nearest, reach.cut)
+            if topic := step.right_topic:
+                reach, ends = self.reach(step, topic), self._deployed.log(topic).end_offsets
+                rebuild = replace(rebuild, right=RightInput(topic, reach.first_offsets, ends))
+                limit = widest(limit, self._limit_of_log(step, nearest, reach.cut))
         if rebuild.lost_log is not None:
             limit = widest(limit, self._limit_behind(step, None, rebuild.lost_log))
         self.limits[step.name] = limit

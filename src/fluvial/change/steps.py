@@ -16,13 +16,21 @@ class Step:
         name: of the pipeline or topic.
         declared: its declaration.
         upstream: the names of the steps through which events reach it, the nearest one last.
-        input_topic: what workers read for it; for a step that reads rows, the source of their pipeline.
+        input_topic: what workers read for it; for a step that reads rows, the source of their pipeline; for a
+            join, its left topic.
+        right_topic: the other topic of a join.
     """
 
     name: str
     declared: Pipeline | Rekey
     upstream: tuple[str, ...]
     input_topic: str
+    right_topic: str = ""
+
+    @property
+    def input_topics(self) -> tuple[str, ...]:
+        """All topics that workers read for it."""
+        return (self.input_topic, self.right_topic) if self.right_topic else (self.input_topic,)
 
 
 def plan_steps(pipelines: Sequence[Pipeline]) -> dict[str, Step]:
@@ -40,7 +48,9 @@ def plan_steps(pipelines: Sequence[Pipeline]) -> dict[str, Step]:
                 if isinstance(step, Pipeline) and step.rekey and step.is_repartitioned
                 else step.source
             )
-            steps.setdefault(name, Step(name, step, tuple(names[:place]), sources.get(topic, topic)))
+            join = step.stream_join if isinstance(step, Pipeline) else None
+            inputs = join.topics if join else (sources.get(topic, topic),)
+            steps.setdefault(name, Step(name, step, tuple(names[:place]), *inputs))
     return steps
 
 

@@ -50,7 +50,7 @@ def describe_graph(catalog: "Catalog", pipelines: "tuple[Pipeline, ...]") -> lis
         return [
             _describe_pipeline(catalog, p) | {"readers": readers(p.result_topic)}
             for p in pipelines
-            if (p.source if p.rekey is None else p.rekey.source) == topic
+            if topic in (p.stream_join.topics if p.stream_join else [p.source if p.rekey is None else p.rekey.source])
         ]
 
     return [
@@ -74,6 +74,7 @@ def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, An
     table = table_spec(pipeline, catalog.schema_of(pipeline.result_topic))
     return {
         "pipeline": pipeline.name,
+        "stream_join": rekey and rekey.join and {"topic": rekey.source, "description": rekey.join.describe()},
         "repartition": rekey and {"topic": rekey.topic, "record_key": list(rekey.key)},
         "explode": selection.explode or (rekey and rekey.explode),
         "is_filtered": selection.where is not None,
@@ -127,6 +128,7 @@ def _facts(reader: dict[str, Any]) -> list[tuple[str, str]]:
         window += f", closed by the {reader['time']}'s time, lateness {format_duration(reader['lateness_ms'])}"
     primary_key = ", ".join([f"({', '.join(reader['partition_key'])})", *reader["clustering"]])
     facts = {
+        "joins": reader["stream_join"] and "{description}, in {topic}".format(**reader["stream_join"]),
         "explode": reader["explode"],
         "filter": reader["is_filtered"] and "yes",
         "computed": ", ".join(reader["computed"]),

@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from fluvial.declare.plans import event_topic_of
+from fluvial.declare.plans import event_topics_of
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
@@ -35,7 +35,7 @@ def suggestion_text(command: Sequence[str], suggestions: Sequence["Suggestion"])
 
 def late_event_lines(catalog: "Catalog", topic: str) -> Iterator[str]:
     """Yield a note if pipelines of a topic would leave out imported events whose windows are closed."""
-    readers = [p for p in catalog.pipelines if event_topic_of(p, catalog.pipelines) == topic]
+    readers = [p for p in catalog.pipelines if topic in event_topics_of(p, catalog.pipelines)]
     if dropping := [p.name for p in readers if p.window.has_history and not p.is_repaired]:
         yield f"Note: late events are dropped by {', '.join(dropping)}. `fluvial ledger` counts them, `fluvial replay` adds them."
 

@@ -96,7 +96,7 @@ class DeadLetterCheck:
         errors = list(events.errors)
         plan = self._plans.get(records.topic)
         if plan is not None:
-            upstream = self._partition_count(plan.upstream) if plan.upstream else 0
+            upstream = sum(map(self._partition_count, plan.upstream_topics))
             errors = find_unusable(records, events, plan, max_ahead_ms=self._max_ahead_ms, upstream_partitions=upstream)
         for e in errors:
             reasons[e.row] = reasons[e.row] or f"{e.stage}, {e.error_type}: {e.message}"

@@ -24,6 +24,7 @@ def describe_pipeline(pipeline: Pipeline) -> dict[str, str]:
         "lateness": format_duration(pipeline.lateness_ms),
         "identity": f"({', '.join((*pipeline.identity_scope, *pipeline.identity))})",
     }
+    parts |= {"source": pipeline.stream_join.describe()} if pipeline.stream_join else {}
     parts |= {"filter": _describe_value(selection.where)} if selection.where else {}
     parts |= {"exploded list": selection.explode} if selection.explode else {}
     parts |= {f"field {field.name}": f"{field.type} {_describe_value(field.function)}" for field in selection.computed}

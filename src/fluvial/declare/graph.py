@@ -18,6 +18,8 @@ from fluvial.declare.checks import check_fields, check_readable, check_rekey, ch
 from fluvial.declare.defaults import is_default
 from fluvial.declare.event_schemas import declared_schemas
 from fluvial.declare.fingerprints import digest_of
+from fluvial.declare.join_schemas import copies_schema, joined_schema, plan_join
+from fluvial.declare.joins import JOIN_SUFFIX, Join
 from fluvial.declare.nesting import check_nesting, check_weights
 from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
 from fluvial.declare.plans import TopicPlan, plan_topics, select_pipelines
@@ -101,12 +103,13 @@ class Catalog:
     @property
     def rekeys(self) -> tuple[Rekey, ...]:
         """What writes each rekeyed topic."""
-        return tuple({p.source: p.rekey for p in self.pipelines if p.rekey is not None}.values())
+        rekeys = {p.source: p.rekey for p in self.pipelines if p.rekey is not None}.values()
+        return (*rekeys, *(rekey.join_input for rekey in rekeys if rekey.join))
 
     @cached_property
     def event_schemas(self) -> Mapping[str, dict[str, Any]]:
         """The Avro schema of every topic that a worker reads, by topic."""
-        topics = dict.fromkeys([*(p.source for p in self.pipelines), *self.event_topics])
+        topics = dict.fromkeys([*self._windowed_topics, *self.event_topics])
         return {topic: self._schemas[topic] for topic in topics}
 
     @cached_property
@@ -123,12 +126,16 @@ class Catalog:
         ]
         topics += [KafkaTopic(name, "results", schema) for name, schema in self.result_schemas.items()]
         topics += [KafkaTopic(self.kafka.topic(ALERTS_TOPIC), "alerts", load_schema(ALERT))] if self.alerts else []
-        sources = dict.fromkeys(p.source for p in self.pipelines)
-        late = [KafkaTopic(name + LATE_SUFFIX, "late", load_schema(LATE_EVENT)) for name in sources]
+        late = [KafkaTopic(name + LATE_SUFFIX, "late", load_schema(LATE_EVENT)) for name in self._windowed_topics]
         names = [topic.name for topic in topics]
         names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]
         dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
         return (*topics, *late, *dead)
+
+    @property
+    def _windowed_topics(self) -> list[str]:
+        """The topics in which events can be late: those of windows and of joins."""
+        return list(dict.fromkeys(topic for p in self.pipelines for topic in p.copy_topics or (p.source,)))
 
     def schema_of(self, topic: str) -> dict[str, Any]:
         """Return the Avro schema of an event, rekeyed or result topic.
@@ -230,6 +237,8 @@ class _Planner:
 
     def _connect(self, declared: Pipeline) -> Pipeline:
         """Return a pipeline that reads a topic in which each of its keys has one partition."""
+        if isinstance(declared.origin, Join):
+            return self._read_join(declared, declared.origin)
         source = self._kafka.topic(declared.source)
         if source in self._rekeys:
             return self._read_copies(declared, self._plan_rekey(self._rekeys[source]))
@@ -286,6 +295,22 @@ class _Planner:
             pipeline = replace(pipeline, aggregates=pipeline.aggregates.over_rows_of(source.named_aggregates))
         return self._repartition(self._bind(pipeline, source.result_topic), source)
 
+    def _read_join(self, declared: Pipeline, join: Join) -> Pipeline:
+        left, right = (self._event_topic(self._kafka.topic(side.name)).name for side in (join.left, join.right))
+        # The pipeline is planned as if the joined events were in a topic, with the identity of the left ones.
+        topic = replace(join.left, name=self._kafka.topic(declared.result_topic) + JOIN_SUFFIX)
+        joined = self.schemas[topic.name] = joined_schema(join, self.schemas[left], self.schemas[right])
+        pipeline = self._read_events(replace(declared, source=topic.name, origin=topic), replace(topic, key=None))
+        copying = pipeline.upstream[0]
+        assert copying.selection is not None
+        planned = plan_join(join, (left, right), copying.selection, self.schemas[left], self.schemas[right])
+        rekey = replace(copying, row_key=(), join=planned)
+        self._add_rekeyed_topic(rekey)
+        self.schemas[topic.name] = copies_schema(planned, joined, pipeline.name)
+        check_rekey(rekey.join_input, self.schemas[topic.name])
+        # The join has already waited for late events, and publishes the others in the order of their times.
+        return replace(pipeline, upstream=(rekey,), lateness_ms=0)
+
     def _read_copies(self, declared: Pipeline, rekey: Rekey) -> Pipeline:
         where = f"pipeline {declared.name}"
         original = f"read {rekey.source} instead, without upstream: the planner repartitions it"
@@ -299,7 +324,7 @@ class _Planner:
                 f"topic {rekey.topic} is declared with {rekey.event} and {declared.event}",
                 hint="use one event type per topic",
             )
-        announced = rekey.origin.event_time if isinstance(rekey.origin, Topic) else "window_start"
+        announced = rekey.event_time
         if not is_default(declared.event_time) and declared.event_time != announced:
             raise PipelineError(f"{where}: the time of {rekey.topic} is {announced}", hint="remove event_time")
         pipeline = replace(declared, source=rekey.topic, event=rekey.event, event_time=announced, upstream=(rekey,))
@@ -447,7 +472,9 @@ class _Planner:
 def _origins(pipeline: Pipeline) -> Iterator[Topic | Pipeline]:
     """Yield the declarations that a pipeline reads, directly or through a `Rekey`."""
     for origin in (pipeline.origin, *(rekey.origin for rekey in pipeline.upstream)):
-        if origin is not None:
+        if isinstance(origin, Join):
+            yield from (origin.left, origin.right)
+        elif origin is not None:
             yield origin
 
 

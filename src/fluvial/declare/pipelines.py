@@ -15,6 +15,7 @@ from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import DEFAULT_TRUE, NO_EFFECT_ON_STATE, DefaultInt, DefaultStr, DefaultTuple, is_default
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, convert_durations
 from fluvial.declare.functions import FIELD_NAME, Computed, EventFunction
+from fluvial.declare.joins import Join, PlannedJoin
 from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
 from fluvial.declare.topics import REPARTITION_SUFFIX, Names, Topic, field_names
 from fluvial.declare.windows import AlignedWindow, Session, Window
@@ -55,7 +56,8 @@ class Rekey:
         announce_ms: the steps in which events advance the time that an upstream partition announces.
         selection: set by the planner: the pipeline whose list, filter and computed fields apply before copying.
         origin: the declaration that ``source`` names.
-        row_key: set by the planner: the key of the pipeline whose rows it copies.
+        row_key: set by the planner: the key of the pipeline whose rows it copies; ``()`` for joined events.
+        join: set by the planner: ``source`` has both sides of this join, and the joined events are copied.
     """
 
     source: str
@@ -69,6 +71,7 @@ class Rekey:
     selection: "Pipeline | None" = field(default=None, repr=False)
     origin: "Topic | Pipeline | None" = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
     row_key: tuple[str, ...] | None = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
+    join: PlannedJoin | None = field(default=None, repr=False)
 
     if TYPE_CHECKING:
 
@@ -85,6 +88,7 @@ class Rekey:
             selection: "Pipeline | None" = None,
             origin: "Topic | Pipeline | None" = None,
             row_key: tuple[str, ...] | None = None,
+            join: PlannedJoin | None = None,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -101,13 +105,24 @@ class Rekey:
         if self.announce_ms <= 0:
             raise PipelineError(f"{what}: announce_ms must be positive", hint="correct its declaration")
 
+    @property
+    def event_time(self) -> str:
+        """The field with the time of its copies, once it is planned."""
+        return self.origin.event_time if isinstance(self.origin, Topic) else "window_start"
+
+    @property
+    def join_input(self) -> "Rekey":
+        """What writes its source, if it has a ``join``. Its ``fields`` are those of neither side."""
+        assert self.join is not None
+        return replace(self, topic=self.source, fields=(), key=self.join.left.on, row_key=None)
+
 
 @dataclass(frozen=True, slots=True)
 class Pipeline:
     """Aggregates the events of ``source`` by ``key`` and ``window`` into ``table``. Durations are kept as milliseconds.
 
     Attributes:
-        source: a `Topic` or its name, or another pipeline, whose final rows are the events.
+        source: a `Topic` or its name, a `Join`, or another pipeline, whose final rows are the events.
         event: the Avro name of the events, if ``source`` is the name of a topic that no `Topic` declares.
         key: the fields to group by: several, one, or ``()`` for a total over everything.
         window: how event time is divided.
@@ -118,7 +133,7 @@ class Pipeline:
         closed_by: with "time", ``fluvial import --complete`` leaves the windows open, because closing a day would make the
             rest of it late for every pipeline of the source.
         event_time: the field with the time of an event; by default that of the source.
-        lateness_ms: how long a window accepts events after its end.
+        lateness_ms: how long a window accepts events after its end; with a `Join`, how long its interval does.
         idle_timeout_ms: the time without events after which a key's windows close.
         early_ms: the event time between early rows; 0: none.
         identity: replaces the topic's identity: the first of these fields that is not null identifies an event of a key.
@@ -163,7 +178,9 @@ class Pipeline:
     computed: tuple[Computed, ...] = field(default=(), repr=False)
     topic_prefix: str = field(default="", repr=False, metadata=NO_EFFECT_ON_STATE)
     explode: str | None = None
-    origin: "Topic | Pipeline | None" = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
+    origin: "Topic | Pipeline | Join | None" = field(
+        default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE
+    )
     identity_scope: tuple[str, ...] = field(default=(), repr=False)
     integer_keys: tuple[str, ...] = field(default=(), repr=False)
     identity_ms: int = 0
@@ -173,7 +190,7 @@ class Pipeline:
 
         def __init__(
             self,
-            source: "str | Topic | Pipeline",
+            source: "str | Topic | Pipeline | Join",
             event: str = "",
             key: Names = ...,
             window: Window = ...,
@@ -237,6 +254,18 @@ class Pipeline:
         return self.rekey is not None and self.rekey.selection is not None
 
     @property
+    def stream_join(self) -> PlannedJoin | None:
+        """The join whose events it reads, once it is planned."""
+        return self.rekey.join if self.rekey is not None else None
+
+    @property
+    def copy_topics(self) -> tuple[str, ...]:
+        """The topics that the planner has created for it, in the order in which events pass them."""
+        if self.rekey is None or not self.is_repartitioned:
+            return ()
+        return (self.rekey.source, self.source) if self.rekey.join else (self.source,)
+
+    @property
     def disorder_ms(self) -> int:
         """How much older than the newest event of its open window a reading may be without being late; 0: no limit.
 
@@ -248,7 +277,7 @@ class Pipeline:
 
     @property
     def reads_rows(self) -> bool:
-        """Whether its events are copies of the rows of another pipeline."""
+        """Whether its events have versions (R95): they are the rows of another pipeline, or joined events."""
         return self.rekey is not None and self.rekey.row_key is not None
 
     @property
@@ -332,12 +361,14 @@ class Pipeline:
     def _choose_defaults(self) -> None:
         origin = self.origin
         defaults: dict[str, Any] = {
-            "time": _PARTITION_TIME if self.rekey or isinstance(origin, Pipeline) else _KEY_TIME,
+            "time": _PARTITION_TIME if self.rekey or isinstance(origin, Pipeline | Join) else _KEY_TIME,
             "early_ms": DefaultInt(self.window.default_early_ms),
         }
         if isinstance(origin, Topic):
             defaults["event"] = DefaultStr(origin.event)
             defaults["event_time"] = DefaultStr(origin.event_time)
+        elif isinstance(origin, Join):
+            defaults["event_time"] = DefaultStr(origin.left.event_time)
         elif isinstance(origin, Pipeline):
             # Upstream partitions announce how far their rows are final, so none has to be waited for.
             defaults |= {"event_time": DefaultStr("window_start"), "lateness_ms": DefaultInt(0)}
@@ -403,6 +434,11 @@ class Pipeline:
 
     def _check_latest(self) -> None:
         what = f"pipeline {self.name}"
+        if isinstance(self.origin, Join):
+            raise PipelineError(
+                f"{what}: Latest() cannot read a Join, because a late match could not correct its row",
+                hint="use a window such as Tumbling(timedelta(hours=1)); the key may be the field that is joined on",
+            )
         for name in ("lateness_ms", "idle_timeout_ms", "early_ms"):
             if not is_default(getattr(self, name)):
                 raise PipelineError(
@@ -492,20 +528,21 @@ class Declaration:
         object.__setattr__(self, "schema_dir", Path(self.schema_dir))
 
 
-def topic_of(origin: Topic | Pipeline) -> str:
-    """Return the topic that has the events of a source."""
-    return origin.name if isinstance(origin, Topic) else origin.result_topic
+def topic_of(origin: Topic | Pipeline | Join) -> str:
+    """Return the topic that has the events of a source. A join only gets one from the planner; until then it has a name."""
+    return origin.result_topic if isinstance(origin, Pipeline) else origin.name
 
 
 def _name_source(declared: Pipeline | Rekey, what: str) -> None:
     """Leave the name of a topic in ``source``, and the declaration that it names in ``origin``."""
     source: object = declared.source
     origin = declared.origin
-    if isinstance(source, Topic | Pipeline):
+    if isinstance(source, Topic | Pipeline) or (isinstance(source, Join) and isinstance(declared, Pipeline)):
         origin = source
         source = topic_of(origin)
     elif not isinstance(source, str):
-        raise PipelineError(f"{what}: source is {source!r}", hint="use a Topic, its name, or another Pipeline")
+        join = ", a Join" if isinstance(declared, Pipeline) else ""
+        raise PipelineError(f"{what}: source is {source!r}", hint=f"use a Topic, its name{join}, or another Pipeline")
     elif origin is not None and topic_of(origin) != source:  # `dataclasses.replace` has changed the source
         origin = None
     object.__setattr__(declared, "source", source)

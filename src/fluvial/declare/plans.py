@@ -19,8 +19,10 @@ class TopicPlan:
         pipelines: those that aggregate its events.
         rekeys: copy its events.
         forwards: copy the final rows of its pipelines, by pipeline name.
-        upstream: the topic whose partitions write to it, if it is rekeyed.
+        upstream: the topic whose partitions write to it, if it is rekeyed; of the two sides of a join, the left one.
         alerts: the rules on its pipelines, by pipeline name.
+        join: the pipeline for which its records are joined, if it has both sides of a join.
+        joined_by: read the copies of its events, as one side of a join.
     """
 
     topic: str
@@ -30,6 +32,19 @@ class TopicPlan:
     forwards: Mapping[str, tuple[Rekey, ...]]
     upstream: str | None
     alerts: Mapping[str, tuple[AlertRule, ...]] = field(default_factory=dict)
+    join: Pipeline | None = None
+    joined_by: tuple[Rekey, ...] = ()
+
+    @property
+    def upstream_topics(self) -> tuple[str, ...]:
+        """All topics whose partitions write to it."""
+        if self.join is not None and self.join.stream_join is not None:
+            return self.join.stream_join.topics
+        return () if self.upstream is None else (self.upstream,)
+
+    def upstream_partitions(self, counts: Mapping[str, int]) -> int:
+        """Return how many partitions write to it, from the partition counts of topics."""
+        return sum(counts[topic] for topic in self.upstream_topics)
 
     @property
     def late_topic(self) -> str:
@@ -44,7 +59,8 @@ class TopicPlan:
     @property
     def rekeyed_topics(self) -> tuple[str, ...]:
         """The topics to which its events and rows are copied."""
-        return tuple(rekey.topic for rekeys in (self.rekeys, *self.forwards.values()) for rekey in rekeys)
+        copies = [rekey.topic for rekeys in (self.rekeys, *self.forwards.values()) for rekey in rekeys]
+        return (*copies, *(rekey.source for rekey in self.joined_by))
 
 
 def select_pipelines(pipelines: Sequence[Pipeline], names: str) -> tuple[Pipeline, ...]:
@@ -73,9 +89,16 @@ def lineage(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> list[Pipeline]
 
 
 def event_topic_of(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> str:
-    """Return the event topic from which a pipeline's input is derived."""
+    """Return the event topic from which a pipeline's input is derived; of a join, the left one."""
+    return event_topics_of(pipeline, pipelines)[0]
+
+
+def event_topics_of(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> tuple[str, ...]:
+    """Return the event topics from which a pipeline's input is derived: one, or both sides of a join."""
     first = lineage(pipeline, pipelines)[0]
-    return first.source if first.rekey is None else first.rekey.source
+    if first.stream_join is not None:
+        return first.stream_join.topics
+    return (first.source if first.rekey is None else first.rekey.source,)
 
 
 def plan_topics(pipelines: Iterable[Pipeline], alerts: Iterable[AlertRule] = ()) -> dict[str, TopicPlan]:
@@ -88,12 +111,16 @@ def plan_topics(pipelines: Iterable[Pipeline], alerts: Iterable[AlertRule] = ())
         for rekey in rekeys.values()
         if rekey.source not in by_result
     }
+    joins = {p.rekey.source: (p, p.rekey.join) for p in pipelines if p.rekey is not None and p.rekey.join is not None}
+    event_times |= {side.topic: side.event_time for _, join in joins.values() for side in (join.left, join.right)}
+    writers = {topic: rekey.source for topic, rekey in rekeys.items()}
+    writers |= {topic: join.left.topic for topic, (_, join) in joins.items()}
     plans = {}
     for topic in dict.fromkeys([*(p.source for p in pipelines), *event_times]):
         readers = tuple(p for p in pipelines if p.source == topic)
         forwards = {p.name: tuple(r for r in rekeys.values() if r.source == p.result_topic) for p in readers}
         rules_by_pipeline = {p.name: tuple(rule for rule in rules if rule.pipeline == p.name) for p in readers}
-        upstream = rekeys[topic].source if topic in rekeys else None
+        upstream = writers.get(topic)
         plans[topic] = TopicPlan(
             topic=topic,
             event_time=readers[0].event_time if readers else event_times[topic],
@@ -102,5 +129,7 @@ def plan_topics(pipelines: Iterable[Pipeline], alerts: Iterable[AlertRule] = ())
             forwards={name: copies for name, copies in forwards.items() if copies},
             upstream=by_result[upstream].source if upstream in by_result else upstream,
             alerts={name: own for name, own in rules_by_pipeline.items() if own},
+            join=joins[topic][0] if topic in joins else None,
+            joined_by=tuple(rekey for rekey in rekeys.values() if rekey.join and topic in rekey.join.topics),
         )
     return plans

@@ -110,7 +110,7 @@ def rekeyed_schema(rekey: Rekey, source_schema: RecordSchema) -> dict[str, Any]:
     Raises:
         SchemaError: a copied field is not in the source's schema, or the exploded one is not an array.
     """
-    origin = [_field("upstream_partition", "int"), _field("upstream_offset", "long"), _field("upstream_index", "int")]
+    origin = origin_fields()
     if rekey.selection is None:
         fields = [_copy_field(source_schema, name, rekey.topic) for name in rekey.fields]
         if rekey.explode is not None:
@@ -120,15 +120,24 @@ def rekeyed_schema(rekey: Rekey, source_schema: RecordSchema) -> dict[str, Any]:
     else:
         events = selected_schema(rekey.selection, source_schema)
         # All fields are optional, so that the schema stays compatible when the pipeline reads other ones.
-        fields = [
-            {"name": name, "type": ["null", _plain_type(field_type(events, name, rekey.topic))], "default": None}
-            for name in rekey.fields
-        ]
+        fields = [optional_field(name, field_type(events, name, rekey.topic)) for name in rekey.fields]
         origin.append(_field("upstream_generation", "int"))
     if rekey.row_key is not None:
-        origin += [_field(name, ["null", "long"]) | {"default": None} for name in (UPSTREAM_ROW, UPSTREAM_VERSION)]
+        origin += [optional_field(name, "long") for name in (UPSTREAM_ROW, UPSTREAM_VERSION)]
     namespace, _, name = rekey.event.rpartition(".")
     return {"type": "record", "name": name, "namespace": namespace, "fields": [*fields, *origin]}
+
+
+def origin_fields() -> list[dict[str, Any]]:
+    """Return the fields of a copy that name its original."""
+    return [_field("upstream_partition", "int"), _field("upstream_offset", "long"), _field("upstream_index", "int")]
+
+
+def optional_field(name: str, avro_type: Any) -> dict[str, Any]:
+    """Return a field for the decoded values of a type. By default it is null; a list is empty instead."""
+    if field_kind(avro_type) == "list":
+        return {"name": name, "type": without_null(avro_type), "default": []}
+    return {"name": name, "type": ["null", _plain_type(avro_type)], "default": None}
 
 
 def field_type(schema: RecordSchema, name: str, where: str) -> Any:

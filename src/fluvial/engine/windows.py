@@ -416,13 +416,13 @@ class Aggregation:
             np.bitwise_xor(a, time << TAG_BITS, out=a, where=~undecided)
         for seed, name in enumerate(p.identity_scope, 1):
             undecided |= is_null(columns[name])
-            b = b * _ODD + _hash_values(columns[name], seed)
+            b = b * _ODD + hash_values(columns[name], seed)
         if p.identity_scope:
             a[undecided] = b[undecided] = NO_TIME
         return a, b
 
 
-def _hash_values(column: Column, seed: int) -> I64:
+def hash_values(column: Column, seed: int) -> I64:
     """Return a 64-bit hash of each string or number."""
     if not isinstance(column, Spans):
         assert isinstance(column, Doubles | Longs)

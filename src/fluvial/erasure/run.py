@@ -202,6 +202,7 @@ class Erasure:
         self._ids_in_use |= matcher.ids_in(events)
         readers = {pipeline.source: pipeline.event_time for pipeline in self._catalog.pipelines}
         event_topics = {name: topic.event_time for name, topic in self._catalog.event_topics.items()}
+        readers |= {rekey.topic: rekey.event_time for rekey in self._catalog.rekeys}
         time_field = (readers | event_topics).get(records.topic, "window_start")
         is_valid = events.ok
         if records.topic in event_topics:
@@ -211,6 +212,7 @@ class Erasure:
         rows = np.flatnonzero(is_valid)
         for pipeline in self._catalog.pipelines:
             topics = {pipeline.result_topic, *upstream_topics(self._catalog, pipeline)}
+            topics -= set(pipeline.copy_topics[:-1])  # among both sides of a join, the right one lacks the key
             if self._subject.field in pipeline.key and records.topic in topics:
                 offsets = records.offset if records.topic == pipeline.source else None
                 if records.topic == pipeline.result_topic:

@@ -13,6 +13,7 @@ from fluvial.archive.events import column_name
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource, load_schema
 from fluvial.declare.graph import Catalog
+from fluvial.declare.joins import RIGHT_PREFIX
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
 from fluvial.producers.convert.privacy import DELETIONS
@@ -71,7 +72,7 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
                 topics[topic.name] = SearchedTopic(topic.name, schema, wrapped.is_keyed_by_id, wraps=wrapped)
         elif topic.role == "alerts":
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, is_alerts=True)
-        elif _has_field(topic.schema, field):
+        elif _id_columns(topic.schema, field):
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, record_keys.get(topic.name) == (field,))
     if field == "author_id":  # feeds write it, but no pipeline has to read it
         name = catalog.kafka.topic(DELETIONS)
@@ -85,6 +86,7 @@ def upstream_topics(catalog: Catalog, pipeline: Pipeline) -> Iterator[str]:
     if pipeline.rekey is not None:
         producer = next((other for other in catalog.pipelines if other.result_topic == pipeline.rekey.source), None)
         yield pipeline.rekey.source
+        yield from pipeline.rekey.join.topics if pipeline.rekey.join else ()
         yield from upstream_topics(catalog, producer) if producer else ()
 
 
@@ -98,6 +100,7 @@ class RecordMatcher:
         self._subject = subject
         self._ids = [text.encode() for text in subject.ids]
         self._pipelines = pipelines
+        self._columns = _id_columns(topic.schema, subject.field)
         self._decoder = Decoder(dict(topic.schema), schemas)
         self._wrapped = RecordMatcher(topic.wraps, subject, pipelines, schemas) if topic.wraps else None
 
@@ -118,13 +121,14 @@ class RecordMatcher:
         elif self.topic.is_alerts:
             matches = self._in_alerts(_texts(events.spans("pipeline")), _texts(events.spans("key")))
         else:
-            matches = has_id(events.columns[self._subject.field], self._ids)
+            matches = np.any([has_id(events.columns[name], self._ids) for name in self._columns], axis=0)
         matches &= events.ok
         return matches | has_id(records.key, self._ids) if self.topic.is_keyed_by_id else matches
 
     def ids_in(self, events: EventColumns) -> set[bytes]:
         """Return the subject's ids that occur in decoded events or rows."""
-        return set(id_texts(events.columns[self._subject.field], np.flatnonzero(events.ok))) & set(self._ids)
+        rows = np.flatnonzero(events.ok)
+        return {text for name in self._columns for text in id_texts(events.columns[name], rows)} & set(self._ids)
 
     def in_archived(self, rows: pa.Table) -> Mask:
         """Return the same for rows of an archive file: raw records, or decoded events or results."""
@@ -132,7 +136,7 @@ class RecordMatcher:
             return np.zeros(0, np.bool_)
         if "record_key" not in rows.column_names:
             return self.in_records(from_arrow(rows.cast(RECORD), self.topic.name, 0))
-        names = [column_name(self._subject.field), *(["record_key"] if self.topic.is_keyed_by_id else [])]
+        names = [*map(column_name, self._columns), *(["record_key"] if self.topic.is_keyed_by_id else [])]
         matches = np.zeros(rows.num_rows, np.bool_)
         for name in set(names) & set(rows.column_names):  # older files may lack a field
             matches |= _arrow_has_id(rows[name].combine_chunks(), self._ids)
@@ -178,8 +182,11 @@ def _arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
     return np.asarray(pc.is_in(texts, pa.array(sorted(ids), pa.binary())))
 
 
-def _has_field(schema: Mapping[str, Any], name: str) -> bool:
-    return any(field["name"] == name for field in schema["fields"])
+def _id_columns(schema: Mapping[str, Any], name: str) -> list[str]:
+    """Return the fields of a schema that stand for a field. In what is derived from a join, it may be that of the right side."""
+    is_derived = str(schema.get("namespace")).startswith(("fluvial.join", "fluvial.repartition"))
+    names = (name, RIGHT_PREFIX + name) if is_derived else (name,)
+    return [field["name"] for field in schema["fields"] if field["name"] in names]
 
 
 def _texts(column: Spans) -> list[str]:

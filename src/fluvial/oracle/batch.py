@@ -17,24 +17,26 @@ def batch_rows(
     never_closing = replace(pipeline, early_ms=0, lateness_ms=_NEVER_MS, idle_timeout_ms=2 * _NEVER_MS)
     events = [record for record in records if record.kind == "event"]
     if upstream_partitions:
-        events = list(_newest_copies(events, upstream_partitions, generation))
+        events = list(_newest_copies(events, pipeline.event_time, upstream_partitions, generation))
         upstream_partitions += 1
     return run(
         never_closing, events, upstream_partitions=upstream_partitions, generation=generation, exhausted=True
     ).rows
 
 
-def _newest_copies(records: Sequence[Record], extra_partition: int, generation: int) -> Iterator[Record]:
+def _newest_copies(
+    records: Sequence[Record], event_time: str, extra_partition: int, generation: int
+) -> Iterator[Record]:
     """Yield the copies that no correction replaces, and each newest correction once, as a copy from an extra partition."""
     events = [(r, r.event) for r in records if r.event and r.event.get("upstream_generation", generation) == generation]
     newest: dict[tuple[int, int], int] = {}
     for _, event in events:
         if (version := event.get("upstream_version")) is not None:
-            row = event["upstream_row"], event["window_start"]
+            row = event["upstream_row"], event[event_time]
             newest[row] = max(version, newest.get(row, version))
     seen = set()
     for record, event in events:
-        row = event.get("upstream_row", 0), event.get("window_start", 0)
+        row = event.get("upstream_row", 0), event[event_time]
         if row not in newest:
             yield record
         elif event["upstream_version"] == newest[row] and (item := (row, event["upstream_index"])) not in seen:

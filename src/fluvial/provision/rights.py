@@ -96,7 +96,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     alerts = [t for t, role in names.items() if role == "alerts"]
     raw = [kafka.topic(READINGS)] if settings.sink.raw_readings else []
     written = [*results, *alerts, *raw]
-    rekeyed = {r.topic for p in pipelines for r in p.upstream}
+    rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
     worker_output = [*rekeyed, *results, *alerts, *(p.late_topic for p in plans.values())]
     worker_output += [p.dead_letter_topic for p in plans.values()]
     # Their alerts are corrected from the tables, by records in their sources.

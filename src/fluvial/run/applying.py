@@ -152,7 +152,7 @@ class Application:
         pipelines = [step.declared for step in steps if isinstance(step.declared, Pipeline)]
         # Their copies are of the former declarations, and will all be written again.
         rekeyed = [step.name for step in steps if not isinstance(step.declared, Pipeline)]
-        rekeyed += [pipeline.source for pipeline in pipelines if pipeline.is_repartitioned]
+        rekeyed += [topic for pipeline in pipelines for topic in pipeline.copy_topics]
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
         delete_checkpoints(s, [*rekeyed, *self._plan.lost_topics])
         delete_topics(self._admin, rekeyed)

@@ -134,4 +134,5 @@ def _plan_of(plan: TopicPlan, rebuilds: Mapping[str, Rebuild]) -> TopicPlan:
         rekeys=tuple(rekey for rekey in plan.rekeys if reader_of(rekey) in rebuilds),
         forwards={name: rekeys for name, rekeys in plan.forwards.items() if name in rebuilds},
         alerts={name: rules for name, rules in plan.alerts.items() if name in rebuilds},
+        joined_by=(),
     )

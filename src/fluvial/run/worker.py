@@ -184,6 +184,7 @@ def topic_encoders(
     if any(plan.alerts for plan in plans.values()):
         schemas[alerts] = load_schema(ALERT)
     for plan in plans.values():
+        schemas |= {plan.late_topic: late} if plan.join else {}
         for pipeline in plan.pipelines:
             schemas |= {pipeline.result_topic: catalog.schema_of(pipeline.result_topic), plan.late_topic: late}
     encoders = {topic: Encoder(s, registry.schema_id(f"{topic}-value", s)) for topic, s in schemas.items()}

@@ -18,7 +18,7 @@ from fluvial.avro.registry import Registry
 from fluvial.cassandra import DRIVER_ERRORS, CassandraError, connected
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import event_topic_of, lineage
+from fluvial.declare.plans import event_topics_of, lineage
 from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import Settings
 from fluvial.stores.marks import Marks, TopicMark, WrittenMark, has_marks_table, has_table, read_marks, write_marks
@@ -198,9 +198,10 @@ class StoreCheck:
         return {name: m for name, m in stored.items() if m and m.generation >= self._deployment.generation(name)}
 
     def _sources(self, pipeline: Pipeline) -> list[str]:
-        """Return the topics through which events reach a pipeline, the event topic first."""
+        """Return the topics through which events reach a pipeline, the event topics first."""
         steps = lineage(pipeline, self._pipelines)
-        return list(dict.fromkeys([event_topic_of(pipeline, self._pipelines), *(step.source for step in steps)]))
+        copies = [topic for step in steps for topic in step.copy_topics or (step.source,)]
+        return list(dict.fromkeys([*event_topics_of(pipeline, self._pipelines), *copies]))
 
     def _inputs(self, pipeline: Pipeline) -> list[str]:
         return [*self._sources(pipeline), self._checkpoint_topic]

@@ -109,10 +109,14 @@ class Checks:
 
     def acknowledged(self) -> Iterator[str]:
         """Check that all acknowledged messages are in the log, and the first copies of each key's messages in order."""
+        for topic in self.simulation.topics:
+            yield from self._acknowledged_in(topic)
+
+    def _acknowledged_in(self, topic: str) -> Iterator[str]:
         s = self.simulation
-        found = {(r.key, r.value): None for log in s.kafka.topics[s.topic] for r in log.records}
+        found = {(r.key, r.value): None for log in s.kafka.topics[topic] for r in log.records}
         for m in s.acknowledged:
-            if (m.key, m.value) not in found:
+            if (m.topic or s.topic) == topic and (m.key, m.value) not in found:
                 yield f"I1: {m} was acknowledged but is not in the log"
         sent: dict[tuple[bytes | None, bytes | None], int] = {}
         for i, m in enumerate(s.messages):
@@ -328,7 +332,7 @@ def _version(pipeline: Pipeline, row: Mapping[str, Any]) -> tuple[Any, ...]:
 
 def simulate(
     declared: Pipeline | Declaration,
-    events: Iterable[Event],
+    events: Iterable[Event] | Mapping[str, Iterable[Event]],
     *,
     seed: int = 1,
     until: datetime | str | None = None,
@@ -339,8 +343,8 @@ def simulate(
 
     Kafka, Cassandra and the clock are simulated, so a run takes less than a second for a few hundred events. The ``seed``
     decides what happens when, in which batches the events arrive, and what fails. All rows, late events, dead letters and
-    ledgers are compared with the oracle, which handles one event at a time, and closed windows with a batch query.
-    The other arguments are those of `run`.
+    ledgers are compared with the oracle, which handles one event at a time, and closed windows with a batch query. Of a
+    `Join`, the joined events are taken as they were published. The other arguments are those of `run`.
 
     Returns:
         what happened: starts, faults and assignments with their times in seconds.
@@ -349,27 +353,10 @@ def simulate(
         PipelineError: something differs; or as `run`.
         SchemaError: an event does not fit its schema.
     """
-    declaration = declaration_of(declared, schema_dir)
-    # Events may be of any time: their rows must not expire.
-    catalog = Catalog([declaration])
-    deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in catalog.pipelines])
-    source = deployment.source(topic)
-    into = event_topic(deployment.catalog, source)
-    found = list(encoded(deployment, source, events))
-    plan = replace(draw_plan(seed), corrected_at=None, repairs=True)
-    simulation = Simulation(
-        plan,
-        deployment,
-        source,
-        [
-            Message(i * plan.duration / len(found), str(e[into.key]).encode(), value)
-            for i, (e, value) in enumerate(found)
-        ],
-        start_ms=max((e[into.event_time] for e, _ in found), default=0),
-        close_ms=milliseconds(until),
-        trace=Trace(keep=True),
+    simulation = new_simulation(
+        declaration_of(declared, schema_dir), events if isinstance(events, Mapping) else {topic: events}, seed, until
     )
-    disabled = logging.root.manager.disable
+    disabled, plan = logging.root.manager.disable, simulation.plan
     logging.disable(logging.CRITICAL)  # most messages are about the simulated faults
     try:
         simulation.run()
@@ -382,3 +369,31 @@ def simulate(
             hint="functions of a pipeline must return the same value for an event in every batch",
         )
     return simulation.trace.lines
+
+
+def new_simulation(
+    declaration: Declaration, events: Mapping[Any, Iterable[Event]], seed: int, until: datetime | str | None
+) -> Simulation:
+    """Return the simulation of `simulate`. ``events`` are by topic; None stands for the only one."""
+    # Events may be of any time: their rows must not expire.
+    catalog = Catalog([declaration])
+    deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in catalog.pipelines])
+    plan, topics = replace(draw_plan(seed), corrected_at=None, repairs=True), list(map(deployment.source, events))
+    messages, times = [], []
+    for topic, some in zip(topics, events.values(), strict=True):
+        into, values = event_topic(catalog, topic), list(encoded(deployment, topic, some))
+        times += [event[into.event_time] for event, _ in values]
+        messages += [
+            Message(number * plan.duration / len(values), str(event[into.key]).encode(), value, topic=topic)
+            for number, (event, value) in enumerate(values)
+        ]
+    return Simulation(
+        plan,
+        deployment,
+        topics[0],
+        sorted(messages, key=lambda message: message.at),
+        start_ms=max(times, default=0),
+        close_ms=milliseconds(until),
+        trace=Trace(keep=True),
+        other_topics=topics[1:],
+    )

@@ -22,9 +22,10 @@ from fluvial.records import Column, DoubleLists, Spans, StringLists
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
-from fluvial.stream_apps.repair.recompute import Recomputation, Surroundings
+from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
+from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.slices import Read
-from fluvial.stream_apps.repair.state import Job, Settlement
+from fluvial.stream_apps.repair.state import Settlement
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.timestamps import datetime_from_ms, ms_from_datetime, parse_time
@@ -250,7 +251,7 @@ class MemoryWorker:
             self._deployment.decoder(topic),
             limit=DeadLetterLimit(ratio=2.0, run=ANY_TIME_MS),
             max_ahead_ms=0,
-            upstream_partitions=PARTITIONS if plan.upstream else 0,
+            upstream_partitions=PARTITIONS * len(plan.upstream_topics),
         )
 
     def _process(self, place: tuple[str, int]) -> None:
@@ -278,23 +279,24 @@ class MemoryWorker:
         for stage, repairs in due:
             job = repairs.take_job()
             assert job is not None
-            repairs.settle(job, self._do_job(stage, job))
+            repairs.settle(job.index, self._do_job(stage, job))
             self._write_rows(stage.unreplaced_rows())
         return bool(due)
 
-    def _do_job(self, stage: PartitionStage, job: Job) -> Settlement:
+    def _do_job(self, stage: PartitionStage, job: AnyJob) -> Settlement:
         recomputation = self._recompute(stage, job)
         counts = dict.fromkeys(self._deployment.plans, PARTITIONS)
         encoder = CorrectionEncoder(stage.plan, self._deployment.writers, counts, stage.rebuilds.deployment)
         for correction in recomputation.corrections:
-            self._write_rows(StageOutput(rows=[(job.pipeline, correction.result_rows)]))
-            self._delete_rows(correction)
+            if isinstance(correction, Correction):
+                self._write_rows(StageOutput(rows=[(job.pipeline, correction.result_rows)]))
+                self._delete_rows(correction)
             self._append_copies(encoder.encode_copies(correction))
         return recomputation.settlement()
 
-    def _recompute(self, stage: PartitionStage, job: Job) -> Recomputation:
+    def _recompute(self, stage: PartitionStage, job: AnyJob) -> AnyRecomputation:
         log = self._logs[stage.plan.topic, stage.partition]
-        recomputation = Recomputation(job, stage, Surroundings([(0, len(log))]))
+        recomputation = start_recomputation(job, stage, Surroundings([(0, len(log))]))
         for request in recomputation.requests():
             assert isinstance(request, Read)  # the index has no blanks
             for begin, end in request.ranges:
@@ -320,9 +322,10 @@ class MemoryWorker:
             return self._events[*place, offset]
         copy = read_datum(self._logs[place][offset].value or b"", self._deployment.schemas[place[0]])
         source = next(rekey.source for rekey in self._deployment.catalog.rekeys if rekey.topic == place[0])
-        return self._events.get(
-            (source, copy["upstream_partition"], copy["upstream_offset"]), (len(self._events), copy)
-        )
+        partition = copy["upstream_partition"]
+        if (plan := self._deployment.plans[place[0]]).join is not None:
+            source, partition = plan.upstream_topics[partition % 2], partition // 2
+        return self._events.get((source, partition, copy["upstream_offset"]), (len(self._events), copy))
 
     def _append(
         self, place: tuple[str, int], key: bytes | None, value: bytes | None, headers: Sequence[tuple[str, Any]] = ()

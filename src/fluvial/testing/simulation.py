@@ -63,12 +63,13 @@ Views = Mapping[str, Mapping[str, Mapping[Key, RowCells]]]
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A message to the source topic at a virtual time, sent ``copies`` times."""
+    """A message at a virtual time, sent ``copies`` times; without a ``topic``, to that of the simulation."""
 
     at: float
     key: bytes
     value: bytes
     copies: int = 1
+    topic: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,8 +223,13 @@ class Simulation:
         close_ms: int | None = None,
         trace: Trace | None = None,
         consistency: int = ConsistencyLevel.LOCAL_QUORUM,
+        other_topics: Sequence[str] = (),
     ) -> None:
-        """Prepare the servers; ``consistency`` is the level of the sinks' writes, ``ticks`` are the times of ticks."""
+        """Prepare the servers; ``consistency`` is the level of the sinks' writes, ``ticks`` are the times of ticks.
+
+        ``other_topics`` get the ticks too, and the messages that name them.
+        """
+        self.topics = (topic, *other_topics)
         self.plan, self.deployment, self.corrected = plan, deployment, corrected or deployment
         self.topic, self.messages, self.ticks, self.close_ms = topic, messages, ticks, close_ms
         self.trace = trace or Trace(keep=False)
@@ -408,7 +414,7 @@ class Simulation:
     async def _forward(self, publisher: SimulatedPublisher, m: Message, response: "asyncio.Future[None]") -> None:
         error: PublishError | None = None
         try:
-            await (await publisher.publish(self.topic, one_span(m.key), one_span(m.value)))
+            await (await publisher.publish(m.topic or self.topic, one_span(m.key), one_span(m.value)))
         except PublishError as e:
             error = e
         if not response.done():
@@ -421,9 +427,10 @@ class Simulation:
 
     def _tick(self, event_ms: int) -> None:
         """Publish a tick, which advances the watermark, to every partition."""
-        for p in range(PARTITIONS):
-            header = ((TICK_HEADER, str(event_ms).encode()),)
-            self.kafka.append(self.topic, p, [PlainRecord(-1, 0, None, None, header)])
+        header = ((TICK_HEADER, str(event_ms).encode()),)
+        for topic in self.topics:
+            for p in range(PARTITIONS):
+                self.kafka.append(topic, p, [PlainRecord(-1, 0, None, None, header)])
 
     # --- services
 

@@ -6,7 +6,7 @@ the generation of the settings.
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
 from fluvial.errors import TransportError
@@ -46,6 +46,15 @@ class Horizon:
 
 
 @dataclass(frozen=True, slots=True)
+class RightInput:
+    """The second topic of a join's `Rebuild`, which describes the attributes."""
+
+    topic: str
+    first_offsets: tuple[int, ...]
+    end_offsets: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class Rebuild:
     """The newest rebuild of a pipeline, or of the copies in a declared rekeyed topic.
 
@@ -65,6 +74,7 @@ class Rebuild:
         rules: the digests of its alert rules, by name.
         combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
         is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
+        right: of a join, what is read of its right topic; ``topic`` is the left one.
     """
 
     digest: str
@@ -82,6 +92,11 @@ class Rebuild:
     rules: Mapping[str, str] = field(default_factory=dict)
     combines_partitions: bool = False
     is_held: bool = False
+    right: RightInput | None = None
+
+    def by_topic(self) -> "list[Rebuild]":
+        """Return itself for each topic that is read again, with the offsets of that topic."""
+        return [self, replace(self, right=None, **asdict(self.right))] if self.right else [self]
 
     @property
     def is_unfinished(self) -> bool:
@@ -175,4 +190,6 @@ def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
         name: tuple(value) if isinstance(value, list) else value for name, value in stored.items()
     }
     values |= {name: Horizon(**stored[name]) for name in ("horizon", "lost_log") if stored[name]}
+    if right := stored.get("right"):
+        values["right"] = RightInput(right["topic"], tuple(right["first_offsets"]), tuple(right["end_offsets"]))
     return Rebuild(**values)

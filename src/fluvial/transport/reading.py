@@ -103,15 +103,17 @@ class LogReader:
         """Stop reading a partition."""
         self._open.pause(TopicPartition(*place))
 
-    async def fetch(self, seconds: float) -> list[FetchedBatch]:
+    async def fetch(self, seconds: float, places: Iterable[PartitionId] = ()) -> list[FetchedBatch]:
         """Return the fetched batches, at most one per partition; wait at most ``seconds`` for the first one.
+
+        With ``places``, the batches of other partitions stay for later.
 
         Raises:
             OffsetGoneError: retention has deleted the offset, or the topic was recreated.
             TransportError: a request fails.
         """
         try:
-            found = await self._open.getmany(timeout_ms=int(1000 * seconds))
+            found = await self._open.getmany(*(TopicPartition(*p) for p in places), timeout_ms=int(1000 * seconds))
         except OffsetOutOfRangeError as e:
             [(tp, offset)] = e.args[0].items()
             raise OffsetGoneError((tp.topic, tp.partition), offset) from None

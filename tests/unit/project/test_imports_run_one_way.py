@@ -41,6 +41,7 @@ DATA = {
         "durations",
         "external",
         "functions",
+        "joins",
         "pipelines",
         "tables",
         "topics",

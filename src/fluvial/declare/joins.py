@@ -1,0 +1,161 @@
+"""Declarations of joins of two streams, and the schemas that follow from them."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from fluvial.declare.defaults import NO_EFFECT_ON_STATE
+from fluvial.declare.durations import DAY_MS, Duration, convert_durations, format_duration
+from fluvial.declare.topics import Names, Topic, field_names
+from fluvial.errors import PipelineError
+
+JOIN_SUFFIX = ".join"
+RIGHT_PREFIX = "right_"
+MATCHED, MATCHES = "matched", "matches"
+# In copies of right events: the hash of the event's identity; null if it has none.
+UPSTREAM_IDENTITY_HASH = "upstream_identity"
+# A worker keeps the events of the interval in memory.
+LONGEST_WITHIN_MS = 366 * DAY_MS
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """Two topics as the source of a pipeline: one event for each event of ``left``.
+
+    It has the fields of the left event, ``matched``, ``matches``, and the fields of the first matching right event with the
+    prefix ``right_``. A right event matches if it has the same ``on`` fields, and its time is from that of the left event
+    through ``within`` later.
+
+    Attributes:
+        left: the topic whose events are joined.
+        right: the topic in which their matches are looked for.
+        on: one or more fields of both, or a dict from fields of ``left`` to fields of ``right``. Kept as pairs of names.
+        within: the length of the interval. Kept as milliseconds.
+    """
+
+    left: Topic
+    right: Topic
+    on: tuple[tuple[str, str], ...]
+    within: int
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self, left: Topic, right: Topic, on: Names | Mapping[str, str] | Sequence[tuple[str, str]], within: Duration
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        """Check the declaration.
+
+        Raises:
+            PipelineError: it is invalid.
+        """
+        for name, side in (("left", self.left), ("right", self.right)):
+            if not isinstance(side, Topic):
+                raise PipelineError(
+                    f"Join: {name} is a {type(side).__name__}, not a Topic",
+                    hint="join two topics of events; to add the fields of a table, use Lookup and join=",
+                )
+        if self.left.name == self.right.name:
+            raise PipelineError(
+                f"Join: both sides are {self.left.name}, so each event would match itself",
+                hint="publish the two kinds of events to two topics; External(where=…) can divide another system's topic",
+            )
+        object.__setattr__(self, "on", _pairs_of(self.on, self.name))
+        convert_durations(self, "within")
+        if not 0 <= self.within <= LONGEST_WITHIN_MS:
+            raise PipelineError(
+                f"{self.name}: within is {format_duration(self.within)}",
+                hint="use 0 to 366 days; to look into the past, exchange left and right",
+            )
+
+    @property
+    def name(self) -> str:
+        """What messages call it."""
+        return f"the join of {self.left.name} and {self.right.name}"
+
+
+def _pairs_of(on: Any, what: str) -> tuple[tuple[str, str], ...]:
+    if isinstance(on, Mapping):
+        on = list(on.items())
+    is_pairs = isinstance(on, list | tuple) and all(isinstance(pair, tuple) and len(pair) == 2 for pair in on)
+    left, right = ([pair[side] for pair in on] if is_pairs else on for side in (0, 1))
+    pairs = tuple(zip(field_names(left, f"{what}: on"), field_names(right, f"{what}: on"), strict=True))
+    if not pairs:
+        raise PipelineError(f"{what}: on is empty", hint='name the fields that must be equal, such as on="order_id"')
+    return pairs
+
+
+@dataclass(frozen=True, slots=True)
+class JoinSide:
+    """One side of a planned join.
+
+    Attributes:
+        topic: the full name of its topic.
+        event_time: the field with the time of its events.
+        on: the fields that are compared.
+        fields: the other fields that are copied. A field that the schema gains is one that the pipeline does not read.
+    """
+
+    topic: str
+    event_time: str
+    on: tuple[str, ...]
+    fields: tuple[str, ...] = field(metadata=NO_EFFECT_ON_STATE)
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedJoin:
+    """A join as workers run it. Both sides are copied to one topic, whose record key is the ``on`` fields.
+
+    There, the ``on`` fields and the time of both sides have their names in ``left``. The other fields of ``right`` have a prefix.
+
+    Attributes:
+        left: see `JoinSide`.
+        right: see `JoinSide`.
+        within_ms: the length of the interval.
+        lateness_ms: how long a left event waits after its interval.
+        identity_scope: the fields that are equal in repeated right events, besides one of ``identity``.
+        identity: the fields of which the first that is not null completes their identity.
+        identity_has_time: whether the time belongs to it.
+    """
+
+    left: JoinSide
+    right: JoinSide
+    within_ms: int
+    lateness_ms: int
+    identity_scope: tuple[str, ...]
+    identity: tuple[str, ...]
+    identity_has_time: bool
+
+    @property
+    def topics(self) -> tuple[str, str]:
+        """The left and the right topic."""
+        return self.left.topic, self.right.topic
+
+    @property
+    def delay_ms(self) -> int:
+        """By how much the time of both topics must have passed that of a left event before it is joined."""
+        return self.within_ms + self.lateness_ms
+
+    @property
+    def left_names(self) -> tuple[str, ...]:
+        """The fields of a joined event that are those of the left event."""
+        return tuple(dict.fromkeys((*self.left.on, self.left.event_time, *self.left.fields)))
+
+    @property
+    def right_names(self) -> dict[str, str]:
+        """For each field of the right event that a joined event has, its name in the copies."""
+        names = {name: RIGHT_PREFIX + name for name in self.right.fields}
+        return names | {
+            self.right.event_time: self.left.event_time,
+            **dict(zip(self.right.on, self.left.on, strict=True)),
+        }
+
+    def describe(self) -> str:
+        """Return the join in words."""
+        pairs = zip(self.left.on, self.right.on, strict=True)
+        on = ", ".join(left if left == right else f"{left} = {right}" for left, right in pairs)
+        return (
+            f"{self.left.topic} with {self.right.topic} on {on} within {format_duration(self.within_ms)}, "
+            f"lateness {format_duration(self.lateness_ms)}"
+        )

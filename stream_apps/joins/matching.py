@@ -1,0 +1,138 @@
+"""Join left events with right ones (R111). The result does not depend on the order of either."""
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from fluvial.columns import concat_columns, concat_spans, longs, repeat_text, take_or_null
+from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, PlannedJoin
+from fluvial.declare.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
+from fluvial.engine.hashing import Interner
+from fluvial.engine.keys import key_spans
+from fluvial.engine.layout import EVENT
+from fluvial.engine.windows import StageBatch
+from fluvial.records import I64, Column, EventColumns, Longs, Mask, is_null, take
+from fluvial.stream_apps.repair.ranges import combine, hash_keys
+
+Columns = dict[str, Column]
+
+# Of the events of a side: the hash of the `on` fields, and partition and offset in their topic as one number.
+KEY_HASH, ORIGIN = "__key", "__origin"
+_OFFSET_BITS = 44
+
+
+def values_of(columns: Mapping[str, Column], name: str) -> I64:
+    """Return the values of a column of integers or times."""
+    column = columns[name]
+    assert isinstance(column, Longs)
+    return column.values
+
+
+def left_events(join: PlannedJoin, copies: EventColumns, rows: I64) -> Columns:
+    """Return what a join needs of some copies of left events."""
+    return _select(join, copies, join.left_names, rows)
+
+
+def right_events(join: PlannedJoin, copies: EventColumns, rows: I64) -> Columns:
+    """Return what a join needs of some copies of right events."""
+    return _select(join, copies, (*join.right_names.values(), UPSTREAM_IDENTITY_HASH), rows)
+
+
+def _select(join: PlannedJoin, copies: EventColumns, names: tuple[str, ...], rows: I64) -> Columns:
+    columns = {name: take(copies.columns[name], rows) for name in names}
+    partition, offset = (copies.longs(f"upstream_{name}").values[rows] for name in ("partition", "offset"))
+    origin = partition << _OFFSET_BITS | offset
+    return columns | {KEY_HASH: longs(hash_keys(key_spans(columns, join.left.on))), ORIGIN: longs(origin)}
+
+
+def concat_events(parts: list[Columns]) -> Columns:
+    """Concatenate events. Fields that the schema has gained since the older ones were stored are left out."""
+    names = [name for name in parts[0] if all(name in part for part in parts)]
+    return parts[0] if len(parts) == 1 else {name: concat_columns([part[name] for part in parts]) for name in names}
+
+
+def take_events(events: Columns, rows: I64) -> Columns:
+    """Return some of the events."""
+    return {name: take(column, rows) for name, column in events.items()}
+
+
+def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64, version: int | None) -> StageBatch:
+    """Return the joined event of each left one. ``numbers`` become their offsets; a correction has a ``version``."""
+    count, times = len(numbers), values_of(lefts, join.left.event_time)
+    left_keys, right_keys = _key_ids(join, lefts, rights)
+    right_times = values_of(rights, join.left.event_time)
+    order = np.lexsort((values_of(rights, ORIGIN), right_times))
+    candidates = _KeyTimes(right_keys[order], right_times[order])
+    begin, end = (candidates.count_before(left_keys, bound) for bound in (times, times + join.within_ms + 1))
+    is_matched = end > begin
+    first = np.full(count, -1)
+    first[is_matched] = order[candidates.position(begin[is_matched])]
+    matches = end - begin
+    identities = take(rights[UPSTREAM_IDENTITY_HASH], order)
+    assert isinstance(identities, Longs)
+    if (repeats := _Repeats.find(right_keys[order], right_times[order], identities, join.within_ms)) is not None:
+        matches -= repeats.count_within(left_keys, times, times + join.within_ms + 1)
+
+    columns = {name: lefts[name] for name in join.left_names if name in lefts}
+    for name, copy in join.right_names.items():
+        if copy in rights:
+            columns[RIGHT_PREFIX + name] = take_or_null(rights[copy], first)
+    columns |= {
+        MATCHED: longs(is_matched),
+        MATCHES: longs(matches),
+        UPSTREAM_ROW: lefts[ORIGIN],
+        UPSTREAM_VERSION: longs(np.full(count, version or 0), np.full(count, version is not None)),
+    }
+    events = EventColumns(columns, np.ones(count, np.bool_), ())
+    return StageBatch(
+        np.full(count, EVENT, np.uint8), numbers, times, repeat_text(None, count), np.full(count, -1), events
+    )
+
+
+def _key_ids(join: PlannedJoin, lefts: Columns, rights: Columns) -> tuple[I64, I64]:
+    """Return numbers that are equal for equal keys. As in SQL, a left event with a null equals nothing: it gets −1."""
+    sides = (key_spans(side, join.left.on) for side in (lefts, rights))
+    ids = Interner(len(join.left.on)).ids([concat_spans(fields) for fields in zip(*sides, strict=True)])
+    has_null: Mask = np.any([is_null(lefts[name]) for name in join.left.on], axis=0)
+    return np.where(has_null, -1, ids[: len(has_null)]), ids[len(has_null) :]
+
+
+class _KeyTimes:
+    """Instants with small numbers as their keys, sorted by key and time. ``times`` must be ascending."""
+
+    def __init__(self, keys: I64, times: I64) -> None:
+        self._times = times
+        self._stride = len(times) + 1
+        self._codes = np.sort(keys * self._stride + np.arange(len(times)))
+
+    def count_before(self, keys: I64, times: I64) -> I64:
+        """Return how many instants have a smaller key, or the same key and an earlier time."""
+        return np.searchsorted(self._codes, keys * self._stride + np.searchsorted(self._times, times))
+
+    def position(self, ranks: I64) -> I64:
+        """Return where the instants with these ranks were in the arguments."""
+        return self._codes[ranks] % self._stride
+
+
+class _Repeats:
+    """Pairs of a right event and its previous repetition. An interval that has both counts one match less."""
+
+    def __init__(self, keys: I64, earlier: I64, later: I64) -> None:
+        self._earlier, self._later = (_KeyTimes(keys[np.argsort(times)], np.sort(times)) for times in (earlier, later))
+
+    @classmethod
+    def find(cls, keys: I64, times: I64, identities: Longs, within_ms: int) -> "_Repeats | None":
+        """Return the pairs among events in the order of their times; None if there are none."""
+        rows = np.flatnonzero(identities.valid)
+        codes = combine(identities.values[rows], keys[rows])
+        if np.diff(np.sort(codes)).all():  # several times as fast as the stable order
+            return None
+        order = np.argsort(codes, kind="stable")
+        pairs = np.flatnonzero(np.diff(codes[order]) == 0)
+        earlier, later = rows[order[pairs]], rows[order[pairs + 1]]
+        is_near = times[later] - times[earlier] <= within_ms
+        return cls(keys[later[is_near]], times[earlier[is_near]], times[later[is_near]])
+
+    def count_within(self, keys: I64, begins: I64, ends: I64) -> I64:
+        """Return the number of pairs in each half-open interval."""
+        return self._later.count_before(keys, ends) - self._earlier.count_before(keys, begins)

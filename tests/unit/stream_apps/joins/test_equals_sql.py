@@ -1,0 +1,72 @@
+"""Pipelines over a join converge to an interval join in SQL, whatever the order, the batches and the failures."""
+
+import logging
+import random
+
+import pytest
+
+from fluvial.stream_apps.joins import buffer, pending, recompute
+from fluvial.testing.checks import Checks, new_simulation
+from support import joins
+from support.joins import HOUR, ORDERS, PAYMENTS, START, declare, random_events, table_by_sql
+from support.repairs import SteppedWorker
+from support.sql import differences
+
+END = START + 72 * HOUR
+
+
+def assert_equal_to_sql(tables, pipelines, orders, payments):
+    for pipeline in pipelines:
+        rows = [row for row in tables[pipeline.name] if row["final"]]
+        assert differences(pipeline.key, rows, table_by_sql(pipeline.name, orders, payments)) == [], pipeline.name
+
+
+def run_disturbed(rng, pipelines, orders, payments):
+    worker = SteppedWorker(declare(*pipelines))
+    unsent = {ORDERS.name: list(orders), PAYMENTS.name: list(payments)}
+    preference = rng.choice([0.1, 0.5, 0.5, 0.9])
+    while any(unsent.values()):
+        topic = ORDERS.name if rng.random() < preference else PAYMENTS.name
+        count = rng.randint(1, 15)
+        worker.publish_events(topic, unsent[topic][:count])
+        del unsent[topic][:count]
+        if rng.random() < 0.5:
+            worker.disturb(rng)
+    worker.publish_ticks(END)
+    worker.disturb(rng)
+    return worker
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(10))
+def test_tables_equal_sql_with_random_interleavings_and_restarts(seed, monkeypatch):
+    rng = random.Random(seed)
+    if seed % 2:  # the limits that a flood of late events reaches
+        monkeypatch.setattr(pending, "MOST_ENTRIES", 4)
+        monkeypatch.setattr(pending, "MERGED_ENTRIES", 2)
+        monkeypatch.setattr(recompute, "MOST_EVENTS", 12)
+        monkeypatch.setattr(buffer, "CHUNK_EVENTS", 5)
+    pipelines = [joins.STORE_HOUR, *rng.sample(joins.PIPELINES[1:], 2)]
+    orders, payments = random_events(rng, 80)
+    worker = run_disturbed(rng, pipelines, orders, payments)
+    assert_equal_to_sql(worker.run().tables, pipelines, orders, payments)
+    for stage in worker.stages.values():
+        for line in stage.ledger().values():
+            outcomes = ("ticks", "aggregated", "duplicates", "late", "dead_lettered", "filtered")
+            assert line["records"] == sum(line.get(name, 0) for name in outcomes)
+            assert not line.keys() & {"repair_pending", "unrepairable"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_tables_equal_sql_after_kills_zombies_and_rebalances(seed, caplog):
+    caplog.set_level(logging.CRITICAL)
+    rng = random.Random(seed)
+    pipelines = [joins.STORE_HOUR, (joins.METHOD_HOUR, joins.UNPAID)[seed % 2]]
+    orders, payments = random_events(rng, 50)
+    simulation = new_simulation(declare(*pipelines), {ORDERS.name: orders, PAYMENTS.name: payments}, seed, END)
+    simulation.run()
+    checks = Checks(simulation)
+    assert list(checks.all()) == []
+    tables = {pipeline.name: checks.table(pipeline).values() for pipeline in simulation.deployment.pipelines}
+    assert_equal_to_sql(tables, pipelines, orders, payments)
