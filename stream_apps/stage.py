@@ -18,6 +18,8 @@ from fluvial.stream_apps.joins.inputs import JoinInput
 from fluvial.stream_apps.joins.operator import JoinOperator
 from fluvial.stream_apps.joins.pending import JoinRepairs
 from fluvial.stream_apps.operators.alerts import AlertOperator
+from fluvial.stream_apps.operators.lookup_table import LookupTable
+from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, StageOutput
 from fluvial.stream_apps.operators.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.operators.windows import RepeatingWindowOperator, WindowOperator, open_rows
@@ -86,11 +88,13 @@ class PartitionStage:
         upstream_partitions: int = 0,
         partitioning: Partitioning | None = None,
         rebuilds: StageRebuilds | None = None,
+        lookups: Lookups = NO_LOOKUPS,
     ) -> None:
         self.plan = plan
         self.partition = partition
         self._decoder = decoder
         self._limit = limit
+        self._lookups = lookups
         self.max_ahead_ms = max_ahead_ms
         self._generation = generation
         self.rebuilds = rebuilds or StageRebuilds(plan, partition, Deployment(generation))
@@ -269,6 +273,11 @@ class PartitionStage:
             if aggregation.identified_from == FOREVER:
                 aggregation.identified_from = offset
 
+    def lacks_versions(self, table: LookupTable, position: int) -> bool:
+        """Return whether a pipeline joins a lookup, and has not reached a mark of this position."""
+        joins = [b.head.join.current for b in self.branches if isinstance(b.head, WindowOperator) and b.head.join]
+        return any(t is table and at < position for j in joins for t, at in zip(j.tables, j.positions, strict=True))
+
     def held_rows(self) -> StageOutput:
         """Return the rows that the backlog has held back so far. They count as published from now on."""
         output = StageOutput()
@@ -283,7 +292,7 @@ class PartitionStage:
         It counts everything before ``covered``, which is smaller while a new pipeline catches up. ``skipped`` are
         offsets that were deleted from the log before they were read; they are not among the records. For the counts of
         repairs, see `RepairState.counts`. ``holds_rows`` is 1 while a backlog holds early rows back. A join counts the events
-        that are in time as aggregated.
+        that are in time as aggregated. ``unmatched`` are the filtered events that a lookup has left without a key.
         """
         ledger = {}
         for branch in self.branches:
@@ -293,6 +302,7 @@ class PartitionStage:
                     "covered": branch.next_offset,
                     "records": branch.records,
                     **counts,
+                    **_unmatched(branch.head),
                     "dead_lettered": branch.dead_lettered,
                     "skipped": self.skipped,
                     **(self.repairs[name].counts if name in self.repairs else {}),
@@ -400,6 +410,7 @@ class PartitionStage:
             generation=self.rebuilds.generation(pipeline.name),
             upstream_partitions=self._upstream_partitions,
             has_alerts=bool(self.plan.alerts.get(pipeline.name)),
+            lookups=self._lookups,
         )
 
     def validate(self, records: RecordColumns) -> tuple[StageBatch, list[RowError]]:
@@ -492,6 +503,11 @@ def _conditions(aggregation: Aggregation) -> dict[str, int]:
     """Return what an audit must know in addition to the counts. Zeros are left out, because older programs reject the names."""
     conditions = {"identified_from": aggregation.identified_from, "holds_rows": int(aggregation.windows.holds_rows)}
     return {name: value for name, value in conditions.items() if value}
+
+
+def _unmatched(head: Operator) -> dict[str, int]:
+    join = head.join if isinstance(head, WindowOperator) else None
+    return {"unmatched": join.unmatched} if join and join.unmatched else {}
 
 
 def _from_offset(batch: StageBatch, offset: int) -> StageBatch:

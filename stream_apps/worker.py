@@ -26,6 +26,9 @@ from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, chec
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
 from fluvial.stream_apps.gap_hint import gap_hint
 from fluvial.stream_apps.joins.pacing import PACING_SECONDS, JoinPacer
+from fluvial.stream_apps.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
+from fluvial.stream_apps.lookup_marks import LookupMarker
+from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.placement import Partitioning
@@ -110,6 +113,7 @@ class Worker:
         repair_log: RepairLog | None = None,
         deployment: Deployment | None = None,
         erased_for_rebuilds: ErasedOffsets = NOTHING_ERASED,
+        lookups: Lookups = NO_LOOKUPS,
     ) -> None:
         """Create a worker; it does not connect before the app starts.
 
@@ -122,6 +126,7 @@ class Worker:
         """
         self._kafka = kafka
         self._guard = guard
+        self._lookups = lookups
         self._check_stores = check_stores
         self._settings = settings
         self._plans = plans
@@ -197,6 +202,10 @@ class Worker:
             self.app.timer(seconds, name="fluvial.silent-keys")(self._close_silent_keys)
         if any(plan.join for plan in plans.values()):
             self.app.timer(PACING_SECONDS, name="fluvial.joins")(self._pace_joins)
+        # A failure only postpones new versions, so it must not stop the publisher of the results.
+        self.lookup_marker = LookupMarker(lookups, lambda: self.stages.values(), self._ensure_checkpoint_publisher)
+        if lookups.tables:
+            self.app.timer(LOOKUP_SECONDS, name="fluvial.lookups")(self._mark_new_versions)
         if guard is not None:
             self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, guard.check))
         if self._key_fields:
@@ -373,6 +382,10 @@ class Worker:
         if self.app.flow_control.is_active():
             self._pacer.pace(self.stages, self.app.consumer)
 
+    async def _mark_new_versions(self) -> None:
+        if self._is_following:
+            await self.lookup_marker.try_marking()
+
     async def _close_silent_keys(self) -> None:
         for state in list(self._states.values()):
             if self._is_following and not state.stage.is_backlog and self._clients.clock() >= self._ticks_not_before:
@@ -542,6 +555,7 @@ class Worker:
             upstream_partitions=plan.upstream_partitions(self._partitions),
             partitioning=Partitioning(key_field, self._partitions[tp.topic]) if key_field else None,
             rebuilds=StageRebuilds(plan, tp.partition, self.deployment, self._erased_for_rebuilds),
+            lookups=self._lookups,
         )
 
     async def _ensure_publisher(self) -> Publisher:

@@ -38,6 +38,7 @@ _EXPORTS = {
     "fluvial.declare.external": ("External",),
     "fluvial.declare.functions": ("Computed", "Events"),
     "fluvial.declare.joins": ("Join",),
+    "fluvial.declare.lookups": ("Lookup",),
     "fluvial.declare.pipelines": ("Declaration", "Pipeline", "Rekey"),
     "fluvial.declare.tables": ("Table",),
     "fluvial.declare.topics": ("Topic",),
@@ -66,6 +67,7 @@ __all__ = [
     "Join",
     "Last",
     "Latest",
+    "Lookup",
     "Max",
     "MaxBy",
     "Mean",
@@ -119,6 +121,7 @@ if TYPE_CHECKING:
     from fluvial.declare.external import External
     from fluvial.declare.functions import Computed, Events
     from fluvial.declare.joins import Join
+    from fluvial.declare.lookups import Lookup
     from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
     from fluvial.declare.tables import Table
     from fluvial.declare.topics import Topic

@@ -24,6 +24,7 @@ NAMES = frozenset(
         "worker.between-publish-and-ack",  # Kafka has the results, the source offset is not committed
         "worker.between-alert-evaluation-and-answer",  # corrected alerts are computed, but not in the log
         "worker.between-repair-and-settle",  # Kafka has the corrected rows, their late events are still pending
+        "worker.after-lookup-mark",  # a partition has the mark of new versions, others may lack it
         "checkpoint.amid-chunks",  # some chunks are sent, and may be in Kafka
         "checkpoint.between-chunks-and-manifest",  # all chunks are in Kafka, no manifest refers to them
         "checkpoint.between-manifest-and-clean-up",  # the new checkpoint is valid, the old chunks still exist

@@ -52,7 +52,7 @@ class JoinJob:
 class JoinRepairs:
     """The index of a partition, and the left events to join again. It has the part of `RepairState` that services use."""
 
-    reads_rows = False
+    finds_keys_first = False
 
     def __init__(self, rekey: Rekey, partition: int, generation: int) -> None:
         assert rekey.join is not None

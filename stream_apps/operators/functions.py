@@ -16,6 +16,7 @@ from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import PipelineError
 from fluvial.records import I64, Column, Doubles, Longs, Mask, Spans, take
+from fluvial.stream_apps.operators.lookups import filter_unmatched, with_lookup_fields
 
 # numpy's strings all take as much room as the longest one: with long ones, fewer events are handled at a time.
 MOST_BYTES = 64 << 20
@@ -26,11 +27,17 @@ KINDS = {"string": "UTO", "long": "iu", "double": "fiu", "boolean": "b"}
 def apply_functions(pipeline: Pipeline, batch: StageBatch) -> StageBatch:
     """Return a batch with the pipeline's computed fields, and with the events that its filter drops as `FILTERED`.
 
-    The results of the filters of its aggregates become fields too.
+    The results of the filters of its aggregates become fields too. Events that a join leaves without a key are filtered as well.
 
     Raises:
         PipelineError: a function fails, or returns something else than one value of its type per event.
     """
+    if pipeline.join:
+        return filter_unmatched(pipeline, _apply_all(pipeline, with_lookup_fields(pipeline.join, batch)))
+    return _apply_all(pipeline, batch)
+
+
+def _apply_all(pipeline: Pipeline, batch: StageBatch) -> StageBatch:
     filters = pipeline.filters
     if pipeline.where is None and not pipeline.computed and not filters:
         return batch

@@ -114,7 +114,7 @@ def copy_events(
         item = rekey.explode_as or rekey.explode
         events = _without_repeated_items(_explode(events, rekey.explode, item), item)
     index = np.arange(len(events)) - np.searchsorted(events.offset, events.offset)
-    if selection is not None:
+    if selection is not None and not selection.join:  # functions follow the join, which happens after copying
         events = apply_functions(selection, events)
     rows = np.flatnonzero(events.kind == EVENT)
     names = [*rekey.fields, *([rekey.explode_as or rekey.explode] if rekey.explode else [])]

@@ -12,13 +12,15 @@ from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.records import Column, before_offset
 from fluvial.stream_apps.operators.late_events import late_events
+from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, LiveJoin, LookupChange, Lookups
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, StageOutput
 from fluvial.stream_apps.operators.row_selection import live_corrections, new_selection
 from fluvial.stream_apps.repair.state import RepairState
-from fluvial.stream_apps.validation import take_batch
+from fluvial.stream_apps.validation import Rejection, take_batch
 
 _NEWEST_COPIES = "newest_copies"
 _REPAIRS = "repairs"
+_LOOKUPS = "lookups"
 # Keys are forgotten at multiples of this offset, not after batches: their ids decide the order of copies (R47).
 FORGET_EVERY_OFFSETS = 1 << 16
 
@@ -53,6 +55,7 @@ class WindowOperator:
         generation: int,
         upstream_partitions: int,
         has_alerts: bool,
+        lookups: Lookups = NO_LOOKUPS,
     ) -> None:
         self.name = pipeline.name
         self.fingerprint = pipeline_fingerprint(pipeline, upstream_partitions, forwards)
@@ -64,7 +67,10 @@ class WindowOperator:
             upstream_partitions=upstream_partitions,
             exported=merged,
         )
-        self.repairs = RepairState(self.aggregation, merged, upstream_partitions) if pipeline.is_repaired else None
+        self.join = LiveJoin(pipeline, lookups) if pipeline.join else None
+        self.repairs = None
+        if pipeline.is_repaired:
+            self.repairs = RepairState(self.aggregation, merged, upstream_partitions, self.join)
         self._selection = new_selection(
             pipeline,
             live_corrections(pipeline),
@@ -89,7 +95,7 @@ class WindowOperator:
         Raises:
             PipelineError: a function of the pipeline fails.
         """
-        batch, rejections = self._selection.apply(flow.records, flow.batch)
+        batch, rejections, changes = self._select(flow)
         self._forget_keys_before(batch)
         partition_time = self.aggregation.windows.partition_time
         aggregate = self.aggregation.process_backlog if flow.is_backlog else self.aggregation.process
@@ -98,6 +104,7 @@ class WindowOperator:
         if self.repairs is not None:
             self.repairs.note_batch(flow.records, flow.batch)
             self.repairs.note_missed(aggregated, partition_time)
+            self.repairs.note_versions(changes)
         if len(aggregated.keys):
             flow.output.rows.append((self.aggregation.pipeline, self.without_outdated(aggregated.columns)))
         if not flow.is_backlog:
@@ -120,6 +127,8 @@ class WindowOperator:
         state = self.aggregation.state(buffer)
         if len(self._selection.newest_copies):
             state[_NEWEST_COPIES] = self._selection.newest_copies.copy()
+        if self.join is not None:
+            state |= with_prefix(_LOOKUPS, self.join.state())
         return state if self.repairs is None else state | with_prefix(_REPAIRS, self.repairs.state(buffer))
 
     def restore(self, arrays: Arrays) -> None:
@@ -129,6 +138,17 @@ class WindowOperator:
             self.repairs.restore(part_of(_REPAIRS, arrays))
         if _NEWEST_COPIES in arrays:
             self._selection.newest_copies = arrays[_NEWEST_COPIES].copy()
+        if self.join is not None:
+            self.join.restore(part_of(_LOOKUPS, arrays))
+
+    def _select(self, flow: Flow) -> tuple[StageBatch, list[Rejection], list[LookupChange]]:
+        """Return the batch as the pipeline reads it, its invalid events, and the marks of new versions in it."""
+        if self.join is None:
+            return *self._selection.apply(flow.records, flow.batch), []
+        joined, changes = self.join.apply(flow.records, flow.batch)
+        batch, rejections = self._selection.apply(flow.records, joined)
+        self.join.count_unmatched(batch)
+        return batch, rejections, changes
 
     def _forget_keys_before(self, batch: StageBatch) -> None:
         is_due = self._forgets_keys and len(batch) and _period(batch.offset[0]) > _period(self.aggregation.last_offset)
@@ -150,9 +170,10 @@ class RepeatingWindowOperator(WindowOperator):
 
     def process(self, flow: Flow) -> None:
         """Process the next batch without publishing anything: the pipeline has already done that."""
-        batch, _ = self._selection.apply(flow.records, flow.batch)
+        batch, _, changes = self._select(flow)
         self._forget_keys_before(batch)
         partition_time = self.aggregation.windows.partition_time
         flow.aggregated = self.aggregation.process_backlog(batch)
         if self._running_repairs is not None:
             self._running_repairs.repeat(flow.batch, flow.aggregated, partition_time)
+            self._running_repairs.note_versions(changes)

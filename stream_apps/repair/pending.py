@@ -10,7 +10,7 @@ from fluvial.engine.layout import Table, fields
 from fluvial.records import I64
 from fluvial.stream_apps.repair.ranges import ENDLESS
 
-# key: the hash of a key; with `is_row`, that of an upstream key whose rows were corrected.
+# key: the hash of a key; with `is_row`, that of an upstream key whose rows were corrected. See also `lookup_changes`.
 # first, last: the times of the events. While the entry waits, `first` moves on behind the windows that are done.
 # events: how many of them are in no row yet.
 # is_due: 0 while it waits for open windows to change or close.

@@ -16,7 +16,8 @@ from fluvial.records import I64, Column, Longs, Mask, RecordColumns
 from fluvial.stream_apps.operators.row_selection import new_selection
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.repair.corrections import Correction
-from fluvial.stream_apps.repair.pending import blank_entries, halve_entry, merge_entries, new_entries
+from fluvial.stream_apps.repair.lookup_changes import NEW_VERSIONS
+from fluvial.stream_apps.repair.pending import MOST_ENTRIES, blank_entries, halve_entry, merge_entries, new_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, TimeRanges, combine, find, hash_keys
 from fluvial.stream_apps.repair.reach import Reach, SeenEvents, find_reach, has_long_memory
 from fluvial.stream_apps.repair.slices import Offsets, Read, Requests, Seek, SliceReader
@@ -90,10 +91,13 @@ class Recomputation:
 
     def requests(self) -> Requests:
         """Yield what has to be read."""
-        if self._job.entries["is_row"][0]:
-            yield from self._find_keys_of_rows()
-        else:
+        entries = self._job.entries
+        if not entries["is_row"][0]:
             yield from self._recompute()
+        if len(rows := entries[entries["is_row"] == 1]):
+            yield from self._find_keys_of_rows(rows)
+        if len(versions := entries[entries["is_row"] == NEW_VERSIONS]):
+            yield from self._find_keys_of_versions(versions)
 
     def settlement(self) -> Settlement:
         """Return what has become of the job's entries."""
@@ -105,16 +109,16 @@ class Recomputation:
             is_too_large=self._is_too_large,
         )
 
-    def _find_keys_of_rows(self) -> Requests:
+    def _find_keys_of_rows(self, entries: Table) -> Requests:
         """Replace the entries of corrected upstream rows by those of the keys that any version of them has had."""
-        job, pipeline, entries = self._job, self._pipeline, self._job.entries
+        job, pipeline = self._job, self._pipeline
         rekey, selection = pipeline.rekey, _new_selection(job)
         assert rekey is not None
         ranges, parts = KeyRanges(entries["key"], entries["first"], entries["last"]), [blank_entries(0)]
         nameless_times = [np.zeros(0, np.int64)]
 
         def consume(records: RecordColumns, batch: StageBatch) -> bool:
-            batch, _ = selection.apply(records, batch)
+            batch, _ = selection.apply(records, _joined(job, batch))
             rows, times = upstream_keys(batch, rekey), batch.events.longs(pipeline.event_time).values
             nameless_times.append(np.unique(times[(batch.kind == EVENT) & ~rows.valid]))
             copies = np.flatnonzero((batch.kind == EVENT) & ranges.contain(rows.values, times))
@@ -129,7 +133,29 @@ class Recomputation:
         is_lost = self._reader.lacks_events(entries["first"], entries["last"], np.zeros(len(entries), np.int64))
         is_lost |= ambiguous.overlap(entries["first"], entries["last"])
         keys = merge_entries(np.concatenate(parts), pipeline.window)
-        keys = keys[~ambiguous.overlap(keys["first"], keys["last"])]
+        self._replace_by_keys(entries, is_lost, keys[~ambiguous.overlap(keys["first"], keys["last"])])
+
+    def _find_keys_of_versions(self, entries: Table) -> Requests:
+        """Replace the entries of new versions of lookups by those of the keys that the changed events have had (R102)."""
+        pipeline, parts = self._pipeline, [blank_entries(0)]
+        assert self._job.join is not None
+        join = self._job.join.since(int(entries["key"].min()))
+
+        def consume(records: RecordColumns, batch: StageBatch) -> bool:
+            changed = join.changed_events(batch)
+            events, times = np.flatnonzero(changed.kind == EVENT), changed.events.longs(pipeline.event_time).values
+            keys = new_entries(_key_hashes(pipeline, changed)[events], times[events])
+            parts.append(merge_entries(keys, pipeline.window))
+            if sum(map(len, parts[1:])) > max(MOST_ENTRIES, len(parts[0])):
+                parts[:] = [merge_entries(np.concatenate(parts), pipeline.window)]
+            return True
+
+        yield from self._reader.read(entries["first"], entries["last"], 0, consume)
+        firsts = pipeline.window.first_start(entries["first"])
+        is_lost = self._reader.lacks_events(firsts, entries["last"], np.zeros(len(entries), np.int64))
+        self._replace_by_keys(entries, is_lost, merge_entries(np.concatenate(parts), pipeline.window))
+
+    def _replace_by_keys(self, entries: Table, is_lost: Mask, keys: Table) -> None:
         # Only the total matters for the ledger.
         each, rest = divmod(int(entries["events"][~is_lost].sum()), max(len(keys), 1))
         keys["events"] = each + (np.arange(len(keys)) < rest)
@@ -267,7 +293,7 @@ class _Windows:
         )
         self.events = SeenEvents(pipeline)
         self.versions = Versions(pipeline.rekey, job.generation) if pipeline.rekey and pipeline.reads_rows else None
-        # int64[2, n]: key id and time of copies that a correction has replaced.
+        # int64[2, n]: key id and time of copies that a correction has replaced, and of events as they were once joined.
         self._superseded = [np.zeros((2, 0), np.int64)]
         self.is_too_large = False
 
@@ -277,14 +303,16 @@ class _Windows:
         return True
 
     def add(self, records: RecordColumns, batch: StageBatch) -> bool:
-        batch, _ = self._selection.apply(records, batch)
-        keys, times = _key_hashes(self._pipeline, batch), batch.events.longs(self._pipeline.event_time).values
-        is_needed = (batch.kind == EVENT) & self._ranges.contain(keys, times)
+        join = self._job.join
+        if join is not None and len(join.former) and self._pipeline.is_selected_by_join:
+            changed = join.changed_events(batch)
+            self._note_superseded(changed, self._find_needed(changed)[1])
+        batch, _ = self._selection.apply(records, _joined(self._job, batch))
+        keys, is_needed = self._find_needed(batch)
         if self.versions is not None:
-            superseded = np.flatnonzero(is_needed & self.versions.is_superseded(batch))
-            fields = [part.take(superseded) for part in key_spans(batch.events.columns, self._pipeline.key)]
-            self._superseded.append(np.stack([self.aggregation.key_ids(fields), times[superseded]]))
-            is_needed[superseded] = False
+            is_superseded = is_needed & self.versions.is_superseded(batch)
+            self._note_superseded(batch, is_superseded)
+            is_needed &= ~is_superseded
         if len(rows := np.flatnonzero(is_needed)):
             batch = take_batch(batch, rows)
             self.aggregation.fold(batch)
@@ -308,8 +336,9 @@ class _Windows:
         if isinstance(window, Session):
             sessions = KeyRanges(row_keys[chosen], rows["start"][chosen], rows["end"][chosen])
             may_start = entries[entries["may_start"] == 1]
-            # Live sessions see other versions of the rows that they read, so any of these may have started one.
-            unsure = sessions if pipeline.reads_rows else KeyRanges(*(may_start[f] for f in ("key", "first", "last")))
+            # Live sessions see other versions of rows and lookups, so any of these may have started one.
+            is_unsure = pipeline.reads_rows or pipeline.is_selected_by_join
+            unsure = sessions if is_unsure else KeyRanges(*(may_start[f] for f in ("key", "first", "last")))
             candidates = [(keys, times), self.events.earlier_session_starts(window.gap_ms), self.events.within(unsure)]
             keys, starts = np.concatenate(candidates, axis=1)
             is_affected = sessions.contain(keys, starts) | affected.contain(keys, starts)
@@ -325,12 +354,26 @@ class _Windows:
         }
         return columns | {"window_start": longs(starts), "window_end": longs(window.end_of(starts))}
 
+    def _find_needed(self, batch: StageBatch) -> tuple[I64, Mask]:
+        """Return the hash of each record's key, and which records are events in the ranges."""
+        keys, times = _key_hashes(self._pipeline, batch), batch.events.longs(self._pipeline.event_time).values
+        return keys, (batch.kind == EVENT) & self._ranges.contain(keys, times)
+
+    def _note_superseded(self, batch: StageBatch, is_superseded: Mask) -> None:
+        fields = [part.take(is_superseded) for part in key_spans(batch.events.columns, self._pipeline.key)]
+        times = batch.events.longs(self._pipeline.event_time).values[is_superseded]
+        self._superseded.append(np.stack([self.aggregation.key_ids(fields), times]))
+
     def _hashes(self) -> I64:
         return hash_keys(self.aggregation.key_columns(np.arange(self.aggregation.key_count)))
 
 
 def _new_selection(job: Job) -> Selection:
     return new_selection(job.pipeline, "keep", generation=job.generation, upstream_partitions=job.upstream_partitions)
+
+
+def _joined(job: Job, batch: StageBatch) -> StageBatch:
+    return batch if job.join is None else job.join.current.apply(batch)
 
 
 def _key_hashes(pipeline: Pipeline, batch: StageBatch) -> I64:

@@ -151,7 +151,7 @@ class RepairService:
             repairs = partition.stage.repairs[name]
             try:
                 await self._repair(name, partition)
-                if repairs.reads_rows and repairs.due:  # the first job has only found the keys of corrected rows
+                if repairs.finds_keys_first and repairs.due:  # the first job may only have found the keys
                     await self._repair(name, partition)
             except PublishError:
                 raise

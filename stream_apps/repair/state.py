@@ -1,6 +1,6 @@
 """What a pipeline remembers for repairs in one partition. Checkpoints store it with the windows."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,8 +14,10 @@ from fluvial.engine.layout import Table
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
 from fluvial.records import I64, Column, EventColumns, Mask, RecordColumns, take
+from fluvial.stream_apps.operators.lookups import LiveJoin, LookupChange
 from fluvial.stream_apps.repair import pending
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of
+from fluvial.stream_apps.repair.lookup_changes import FormerPositions, JobJoin
 from fluvial.stream_apps.repair.missed import partly_late
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, find, hash_keys
 from fluvial.stream_apps.repair.reach import has_long_memory, ordered_sums
@@ -40,6 +42,7 @@ class Job:
         closed_through: for each entry, the time through which the windows of its key are closed.
         first_offsets: for each entry, an offset before which the pipeline has seen no event of its key.
         index: a copy of the partition's index.
+        join: the lookups as of its end, if the pipeline has any.
     """
 
     pipeline: Pipeline
@@ -51,6 +54,7 @@ class Job:
     closed_through: I64
     first_offsets: I64
     index: TimeIndex
+    join: JobJoin | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,13 +77,19 @@ class Settlement:
 class RepairState:
     """The index of a partition, and what is to be repaired in it. Not thread-safe."""
 
-    def __init__(self, aggregation: Aggregation, exported: frozenset[str], upstream_partitions: int) -> None:
+    def __init__(
+        self, aggregation: Aggregation, exported: frozenset[str], upstream_partitions: int, join: LiveJoin | None = None
+    ) -> None:
         self._aggregation = aggregation
         self._pipeline = aggregation.pipeline
         self.reads_rows = self._pipeline.reads_rows
+        self.finds_keys_first = self.reads_rows or join is not None
         self._exported = exported
         self._upstream_partitions = upstream_partitions
         self._index = TimeIndex()
+        if self._pipeline.is_selected_by_join:  # a key may get events from before the live windows met it
+            self._index.unread_from = 0
+        self._former_positions = None if join is None else FormerPositions(join)
         self._entries = self._taken = pending.blank_entries(0)
         self._added: list[Table] = []
         self._added_count = 0
@@ -117,6 +127,11 @@ class RepairState:
         """Note the events that windows lack. ``partition_time`` is that before their batch."""
         if len(aggregated.late.record) or aggregated.closed_before is not None:
             self._add(_missed_events(aggregated, partition_time))
+
+    def note_versions(self, changes: Sequence[LookupChange]) -> None:
+        """Note new versions of lookups, after the batch with their marks."""
+        if changes and self._former_positions is not None and len(self._index.slices):
+            self._add(self._former_positions.note(changes, int(self._index.slices["last"].max())))
 
     def repeat(self, batch: StageBatch, aggregated: Aggregated, partition_time: int) -> None:
         """Note what other windows of the same pipeline lack after an old batch, without counting it again."""
@@ -215,7 +230,7 @@ class RepairState:
         if not len(due):
             return None
         # The two kinds take turns, so that a stream of corrections does not keep their keys waiting.
-        is_row = entries["is_row"][due] == 1
+        is_row = entries["is_row"][due] != 0
         self._has_taken_rows = bool(is_row.all() or (is_row.any() and not self._has_taken_rows))
         due = due[is_row == self._has_taken_rows]
         # Neighbours in time share the slices of the log. Taking turns keeps a flood from delaying other times for ever.
@@ -234,6 +249,7 @@ class RepairState:
             closed_through=self._aggregation.closed_for(key_ids),
             first_offsets=self._first_offsets(key_ids),
             index=self._index.copy(),
+            join=None if self._former_positions is None else self._former_positions.for_job(),
         )
 
     def settle(self, index: TimeIndex, settlement: Settlement) -> None:
@@ -249,6 +265,8 @@ class RepairState:
         self.unrepairable += unrepairable + int(((lost["events"] == 0) & (lost["reach"] > -ENDLESS)).sum())
         self._taken, self._entries = taken[:0], np.concatenate([self._entries, remaining])
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
+        if self._former_positions is not None:
+            self._former_positions.forget_settled(np.concatenate([self._entries, *self._added]))
         self._withheld.discard(settlement.replaced, index.end)
         if len(self._index.blanks):
             self._index.learn(index)
@@ -302,6 +320,7 @@ class RepairState:
             **store_table("pending", entries, buffer),
             **with_prefix("index", self._index.state(buffer)),
             **with_prefix("withheld", self._withheld.state()),
+            **({} if self._former_positions is None else self._former_positions.state(buffer)),
             "births": np.array(self._births, np.int64).reshape(-1, 2),
             "counts": np.array([self.repaired, self.unrepairable, self._lacks_index], np.int64),
         }
@@ -318,6 +337,8 @@ class RepairState:
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
         self._index.restore(part_of("index", arrays))
         self._withheld.restore(part_of("withheld", arrays))
+        if self._former_positions is not None:
+            self._former_positions.restore(arrays)
         self._births = [(count, offset) for count, offset in arrays["births"].tolist()]
         self.repaired, self.unrepairable, self._lacks_index = arrays["counts"].tolist()
         self.pending = int(self._entries["events"].sum())

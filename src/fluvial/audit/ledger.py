@@ -45,6 +45,8 @@ class LedgerLine:
     repair_due: int = 0
     # 1 during a backlog: the early rows of the covered records may not be published yet.
     holds_rows: int = 0
+    # The filtered events that had no key when they were read, because no version of a lookup gave them one.
+    unmatched: int = 0
 
     @property
     def adds_up(self) -> bool:

@@ -26,6 +26,7 @@ def describe_pipeline(pipeline: Pipeline) -> dict[str, str]:
     }
     parts |= {"source": pipeline.stream_join.describe()} if pipeline.stream_join else {}
     parts |= {"filter": _describe_value(selection.where)} if selection.where else {}
+    parts |= {"join": ", then ".join(lookup.describe() for lookup in pipeline.join)} if pipeline.join else {}
     parts |= {"exploded list": selection.explode} if selection.explode else {}
     parts |= {f"field {field.name}": f"{field.type} {_describe_value(field.function)}" for field in selection.computed}
     return parts | {AGGREGATE + name: _describe_value(value) for name, value in selection.named_aggregates.items()}

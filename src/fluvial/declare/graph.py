@@ -20,6 +20,7 @@ from fluvial.declare.event_schemas import declared_schemas
 from fluvial.declare.fingerprints import digest_of
 from fluvial.declare.join_schemas import copies_schema, joined_schema, plan_join
 from fluvial.declare.joins import JOIN_SUFFIX, Join
+from fluvial.declare.lookup_plans import bind_lookups, collect_lookups, copied_fields, version_schema
 from fluvial.declare.nesting import check_nesting, check_weights
 from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
 from fluvial.declare.plans import TopicPlan, plan_topics, select_pipelines
@@ -29,7 +30,7 @@ from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SHIPPED_TOPI
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.settings import KafkaSettings
 
-Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter"]
+Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
 LATE_EVENT = "fluvial.LateEvent"
 DEAD_LETTER = "fluvial.DeadLetter"
 
@@ -55,6 +56,7 @@ class Catalog:
         pipelines: the planned pipelines. Tables that declare no retention have ``retention_days``.
         event_topics: the topics to which producers publish, by name.
         alerts: the alert rules.
+        lookups: by name.
         notices: what services should say when they start.
 
     Raises:
@@ -82,6 +84,7 @@ class Catalog:
         self.notices = tuple(planner.notices)
         self.alerts = tuple(rule for declaration in declarations for rule in declaration.alerts)
         self._schemas = planner.schemas
+        self.lookups = collect_lookups(self.declarations, self.pipelines)
         check_rules(self.alerts, {p.name: (p.key, self._schemas[p.result_topic]) for p in self.pipelines})
         by_name = {p.name: p for p in self.pipelines}
         for rule in self.alerts:
@@ -119,7 +122,7 @@ class Catalog:
 
     @cached_property
     def topics(self) -> tuple[KafkaTopic, ...]:
-        """All topics: events, rekeyed, results, alerts if there are rules, late events, and the dead-letter topics."""
+        """All topics: events, rekeyed, results, alerts if there are rules, late events, dead letters, and lookups."""
         topics = [
             KafkaTopic(name, "events" if name in self.event_topics else "rekeyed", schema)
             for name, schema in self.event_schemas.items()
@@ -130,7 +133,8 @@ class Catalog:
         names = [topic.name for topic in topics]
         names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]
         dead = [KafkaTopic(name + DEAD_LETTER_SUFFIX, "dead-letter", load_schema(DEAD_LETTER)) for name in names]
-        return (*topics, *late, *dead)
+        lookups = [KafkaTopic(self.kafka.topic(t.topic), "lookup", version_schema(t)) for t in self.lookups.values()]
+        return (*topics, *late, *dead, *lookups)
 
     @property
     def _windowed_topics(self) -> list[str]:
@@ -332,6 +336,7 @@ class _Planner:
 
     def _bind(self, pipeline: Pipeline, source: str) -> Pipeline:
         """Check a pipeline against the schema of a topic, and return it with the topic's full name."""
+        pipeline = replace(pipeline, join=bind_lookups(pipeline, self.schemas[source]))
         check_fields(pipeline, self.schemas[source])
         events = selected_schema(pipeline, self.schemas[source])
         integers = tuple(name for name in pipeline.key if field_kind(field_type(events, name, source)) == "integer")
@@ -346,8 +351,8 @@ class _Planner:
             source=selection.source,
             topic=selection.repartition_topic,
             event=f"fluvial.repartition.{selection.name}",
-            fields=selection.fields,
-            key=selection.key,
+            fields=copied_fields(selection, self.schemas[selection.source]) if selection.join else selection.fields,
+            key=tuple(name for name in selection.key if name not in selection.fields_after_join),
             selection=selection,
             origin=origin,
             row_key=source.key if isinstance(source, Pipeline) else None,
@@ -360,8 +365,9 @@ class _Planner:
             source=rekey.topic,
             event=rekey.event,
             upstream=(rekey,),
-            where=None,
-            computed=(),
+            # Functions follow the join, which happens where the windows are.
+            where=selection.where if selection.join else None,
+            computed=selection.computed if selection.join else (),
             explode=None,
             identity_scope=(*selection.identity_scope, *items),
         )

@@ -45,6 +45,7 @@ def plan_join(
         others = [name for name in _copyable(schema) if name not in (*on, event_time)]
         scalars = [name for name in others if field_kind(field_type(schema, name, join.name)) != "list"]
         read = {*selection.fields, selection.explode, *(prefix + name for name in scalars if has_functions)}
+        read |= {lookup.event_field for lookup in selection.join}
         return JoinSide(topics[side], event_time, on, tuple(name for name in others if prefix + name in read))
 
     return PlannedJoin(

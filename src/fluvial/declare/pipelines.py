@@ -16,6 +16,7 @@ from fluvial.declare.defaults import DEFAULT_TRUE, NO_EFFECT_ON_STATE, DefaultIn
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, convert_durations
 from fluvial.declare.functions import FIELD_NAME, Computed, EventFunction
 from fluvial.declare.joins import Join, PlannedJoin
+from fluvial.declare.lookups import Lookup
 from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
 from fluvial.declare.topics import REPARTITION_SUFFIX, Names, Topic, field_names
 from fluvial.declare.windows import AlignedWindow, Session, Window
@@ -153,6 +154,7 @@ class Pipeline:
         identity_ms: how far before its newest event, beyond the lateness, a window remembers identities; older events are
             late. 0: without a limit.
         late: with "repair", late events and corrected upstream rows change its rows; with "drop", they do not.
+        join: a `Lookup` or several, whose fields are added to each event, before ``where`` and ``computed``.
     """
 
     source: str
@@ -185,6 +187,7 @@ class Pipeline:
     integer_keys: tuple[str, ...] = field(default=(), repr=False)
     identity_ms: int = 0
     late: Literal["repair", "drop"] = field(default="repair", repr=False, metadata=NO_EFFECT_ON_STATE)
+    join: tuple[Lookup, ...] = field(default=(), repr=False)
 
     if TYPE_CHECKING:
 
@@ -216,6 +219,7 @@ class Pipeline:
             *,
             identity_ms: Duration = 0,
             late: Literal["repair", "drop"] = "repair",
+            join: Lookup | Sequence[Lookup] = (),
         ) -> None: ...
 
     @property
@@ -288,8 +292,20 @@ class Pipeline:
     @property
     def filters(self) -> dict[str, EventFunction]:
         """The filters of aggregates that it applies, by the field for their results. Copies have these fields already."""
-        is_applied = isinstance(self.aggregates, NamedAggregates) and not self.is_repartitioned
+        is_applied = isinstance(self.aggregates, NamedAggregates) and (bool(self.join) or not self.is_repartitioned)
         return self.named_aggregates.filters() if is_applied else {}
+
+    @property
+    def fields_after_join(self) -> tuple[str, ...]:
+        """The fields that a new version of a lookup can change: those of the lookups, and the computed ones."""
+        computed = [computed.name for computed in self.computed] if self.join else []
+        return (*(name for lookup in self.join for name in lookup.fields), *computed)
+
+    @property
+    def is_selected_by_join(self) -> bool:
+        """Whether a new version of a lookup can change which events a key has."""
+        is_filtered = bool(self.join) and self.where is not None
+        return is_filtered or any(name in self.fields_after_join for name in (*self.key, self.value))
 
     @property
     def finite_fields(self) -> tuple[str, ...]:
@@ -343,7 +359,7 @@ class Pipeline:
         self._set("aggregates", _aggregates_of(self.aggregates, what))
         for names in ("key", "identity"):
             self._set(names, field_names(getattr(self, names), f"{what}: {names}"))
-        for items, kind in (("upstream", Rekey), ("computed", Computed)):
+        for items, kind in (("upstream", Rekey), ("computed", Computed), ("join", Lookup)):
             self._set(items, _tuple_of(getattr(self, items), kind, f"{what}: {items}"))
         if isinstance(self.table, str):
             self._set("table", derive_table(name, self.key, self.window))
@@ -372,6 +388,8 @@ class Pipeline:
         elif isinstance(origin, Pipeline):
             # Upstream partitions announce how far their rows are final, so none has to be waited for.
             defaults |= {"event_time": DefaultStr("window_start"), "lateness_ms": DefaultInt(0)}
+        if self.is_selected_by_join:
+            defaults["time"] = "partition"  # not as a default: a copy with other aggregates must have the same clock
         for name, value in defaults.items():
             if is_default(getattr(self, name)):
                 self._set(name, value)
@@ -390,6 +408,11 @@ class Pipeline:
             raise PipelineError(
                 f'pipeline {self.name}: time="key" is not possible, because its events are repartitioned',
                 hint="remove time: the partitions of the source together decide when its windows close",
+            )
+        if self.time == "key" and self.is_selected_by_join:
+            raise PipelineError(
+                f'pipeline {self.name}: time="key" is not possible, because a lookup decides which events a key has',
+                hint="remove time: the windows of a key that only gets old events would never close",
             )
         if self.lateness_ms < 0 or self.early_ms < 0:
             self._refuse("lateness_ms and early_ms must not be negative")
@@ -445,6 +468,11 @@ class Pipeline:
                     f"{what}: {name} has no effect on Latest(), whose rows are written at once and never closed",
                     hint=f"remove {name}",
                 )
+        if self.join:
+            raise PipelineError(
+                f"{what}: Latest() cannot join a lookup, because a backdated version would not correct its rows",
+                hint="join its table with the lookup in `fluvial sql`, or use another window",
+            )
         if not self.table.partition_key:
             raise PipelineError(
                 f"{what}: the table of Latest() has no time bucket, so it needs a key field in its partition key",
@@ -493,12 +521,14 @@ class Declaration:
         schema_dir: the directory of its Avro and CQL files.
         alerts: its alert rules, which can refer to any pipeline of the deployment.
         schemas: Avro schemas of events as dicts, instead of files.
+        lookups: lookups that no pipeline joins, such as those for SQL. The others are included automatically.
     """
 
     pipelines: tuple[Pipeline, ...] = ()
     schema_dir: Path = Path(__file__).parents[1] / "schemas"
     alerts: tuple[AlertRule, ...] = ()
     schemas: tuple[Mapping[str, Any], ...] = field(default=(), kw_only=True, repr=False, hash=False)
+    lookups: tuple[Lookup, ...] = field(default=(), kw_only=True, repr=False)
 
     if TYPE_CHECKING:
 
@@ -509,6 +539,7 @@ class Declaration:
             alerts: AlertRule | Sequence[AlertRule] = (),
             *,
             schemas: Mapping[str, Any] | Sequence[Mapping[str, Any]] = (),
+            lookups: Lookup | Sequence[Lookup] = (),
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -520,6 +551,7 @@ class Declaration:
         object.__setattr__(self, "pipelines", _tuple_of(self.pipelines, Pipeline, "Declaration: pipelines"))
         object.__setattr__(self, "alerts", _tuple_of(self.alerts, AlertRule, "Declaration: alerts"))
         object.__setattr__(self, "schemas", _tuple_of(self.schemas, dict, "Declaration: schemas"))
+        object.__setattr__(self, "lookups", _tuple_of(self.lookups, Lookup, "Declaration: lookups"))
         if not isinstance(self.schema_dir, str | Path):
             raise PipelineError(
                 f"Declaration: schema_dir is a {type(self.schema_dir).__name__}, not a directory",

@@ -32,7 +32,7 @@ def result_schema(pipeline: Pipeline, event_schema: RecordSchema) -> dict[str, A
     """
     events = selected_schema(pipeline, event_schema)
     fields = [_copy_field(events, name, pipeline.name) for name in pipeline.key]
-    if pipeline.is_repartitioned:
+    if pipeline.is_repartitioned or pipeline.join:
         fields = [_field(f["name"], without_null(f["type"])) for f in fields]
     fields += [_field("window_start", TIMESTAMP), _field("window_end", TIMESTAMP)]
     fields += _aggregate_fields(pipeline, events)
@@ -80,17 +80,24 @@ def check_aggregates(pipeline: Pipeline, event_schema: RecordSchema) -> None:
 
 
 def selected_schema(pipeline: Pipeline, event_schema: RecordSchema) -> dict[str, Any]:
-    """Return the fields of events as a pipeline reads them: with an item in place of its list, and with computed fields.
+    """Return the fields of events as a pipeline reads them: with an item in place of its list, and with further fields.
 
-    The results of the aggregates' filters, and the states that a rollup merges, are fields too.
+    These are the joined and the computed ones, the results of the aggregates' filters, and the states that a rollup merges.
 
     Raises:
-        SchemaError: the list does not exist, or a computed field does.
+        SchemaError: the list does not exist, or a further field does.
     """
     fields = list(event_schema["fields"])
     if pipeline.explode is not None:
         item = _field(pipeline.explode, _item_type(event_schema, pipeline.explode, pipeline.name))
         fields = [item if f["name"] == pipeline.explode else f for f in fields]
+    for lookup in pipeline.join:
+        if shared := [f["name"] for f in fields if f["name"] in lookup.fields]:
+            raise SchemaError(
+                f"{pipeline.name}: the events have a field {shared[0]} before lookup {lookup.name} is joined",
+                hint="give the lookup's field another name",
+            )
+        fields += [_field(name, ["null", kind]) for name, kind in lookup.fields.items()]
     for computed in pipeline.computed:
         if any(f["name"] == computed.name for f in fields):
             raise SchemaError(

@@ -11,6 +11,7 @@ from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
 from fluvial.declare.graph import Catalog, Role
+from fluvial.declare.lookups import starts_topic
 from fluvial.errors import ProvisioningError, SettingsError
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.provision import Finding, SettingDifference, compared_finding
@@ -55,7 +56,8 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
     # A late event changes a row as long as Kafka has its window. Then a rollup needs all rows of its own, longer window.
     rollups = {p.source: p.window.length_ms for p in catalog.pipelines if p.is_repartitioned and p.reads_rows}
     added_hours = {topic: math.ceil(length / HOUR_MS) for topic, length in rollups.items() if length > HOUR_MS}
-    specs = [topic_spec(t.name, kafka, _config(t.role, kafka, added_hours.get(t.name, 0))) for t in catalog.topics]
+    streams = [topic for topic in catalog.topics if topic.role != "lookup"]
+    specs = [topic_spec(t.name, kafka, _config(t.role, kafka, added_hours.get(t.name, 0))) for t in streams]
     checkpoints = {
         "cleanup.policy": "compact",
         "max.message.bytes": str(CHECKPOINT_BYTES),
@@ -78,7 +80,23 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
         topic_spec(kafka.topic(name), kafka, {"cleanup.policy": "compact"})
         for name in (deployment_topic(worker_group), HANDLED_DEAD_LETTERS_TOPIC, ERASED_TOPIC)
     )
-    return (*specs, *(replace(spec, partitions=1) for spec in compacted))
+    lookups = _lookup_specs(catalog, kafka, worker_group)
+    return (*specs, *(replace(spec, partitions=1) for spec in (*compacted, *lookups)))
+
+
+def _lookup_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> list[TopicSpec]:
+    versions = {
+        # Each version has a record key of its own, so compaction only removes those that are erased.
+        "cleanup.policy": "compact",
+        "max.compaction.lag.ms": str(24 * HOUR_MS),
+        "max.message.bytes": str(EVENT_BYTES),
+        "message.timestamp.type": "LogAppendTime",
+    }
+    specs = [topic_spec(topic.name, kafka, versions) for topic in catalog.topics if topic.role == "lookup"]
+    if any(pipeline.join for pipeline in catalog.pipelines):
+        starts = {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"}
+        specs.append(topic_spec(kafka.topic(starts_topic(worker_group)), kafka, starts))
+    return specs
 
 
 def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float = 30.0) -> list[Finding]:

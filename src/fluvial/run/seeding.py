@@ -12,6 +12,7 @@ from fluvial.change.deployed import Deployed
 from fluvial.change.reach import archived_ranges
 from fluvial.declare.graph import Catalog
 from fluvial.declare.plans import TopicPlan
+from fluvial.lookups.loading import load_started_lookups
 from fluvial.progress import ProgressMeter, ReportProgress
 from fluvial.replay.sources import ArchiveSource
 from fluvial.run.worker import topic_encoders
@@ -55,6 +56,7 @@ class Seeding:
         self._writers = topic_encoders({topic: self._plan}, rekeyed, catalog, registry)
         self._store = CheckpointStore(settings.kafka, checkpoints, self._partitions[checkpoints])
         self._erased = read_erased(settings.kafka, [topic])
+        self._lookups = load_started_lookups(settings, registry, self._plan.pipelines, deployed.deployment)
 
     async def run(self, report: ReportProgress) -> None:
         """Publish the output of the archived records, and store the seeds. An interrupted run continues from its seeds.
@@ -103,6 +105,7 @@ class Seeding:
                 max_ahead_ms=int(worker.max_ahead_seconds * 1000),
                 generation=worker.generation,
                 rebuilds=StageRebuilds(self._plan, partition, self._deployed.deployment, self._erased),
+                lookups=self._lookups,
             )
             if (seed := seeds.get(self._place(partition))) is not None:
                 stage.restore(seed)

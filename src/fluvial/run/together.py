@@ -126,6 +126,7 @@ async def _caught_up(
     # Open windows are published last. They belong into the same batches as the other rows of their keys.
     sink.expects_more = lambda topic: not _has_corrections(worker)
     await worker.assigned.wait()
+    await worker.lookup_marker.mark_new_versions()
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
     while True:
         repair_jobs = worker.repair_jobs

@@ -15,6 +15,7 @@ from fluvial.declare.graph import Catalog
 from fluvial.declare.plans import TopicPlan
 from fluvial.errors import FluvialError
 from fluvial.logs import set_up_logging
+from fluvial.lookups.loading import load_started_lookups
 from fluvial.monitoring.health import monitored
 from fluvial.monitoring.servers import require
 from fluvial.run.lifecycle import owns_process, run_apps, service_metrics
@@ -119,6 +120,7 @@ def build_worker(
         repair_log=DeferredLog(settings, catalog),
         deployment=deployment,
         erased_for_rebuilds=read_erased(settings.kafka, plans) if deployment.rebuilds else NOTHING_ERASED,
+        lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
     )
 
 

@@ -18,6 +18,7 @@ from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.plans import lineage
 from fluvial.errors import PipelineError
 from fluvial.oracle.batch import batch_rows
 from fluvial.oracle.comparison import WRITETIME, as_table, bits, identity
@@ -344,7 +345,8 @@ def simulate(
     Kafka, Cassandra and the clock are simulated, so a run takes less than a second for a few hundred events. The ``seed``
     decides what happens when, in which batches the events arrive, and what fails. All rows, late events, dead letters and
     ledgers are compared with the oracle, which handles one event at a time, and closed windows with a batch query. Of a
-    `Join`, the joined events are taken as they were published. The other arguments are those of `run`.
+    `Join`, the joined events are taken as they were published. Pipelines that join a lookup, and those that read them, are left
+    out. The other arguments are those of `run`.
 
     Returns:
         what happened: starts, faults and assignments with their times in seconds.
@@ -377,7 +379,11 @@ def new_simulation(
     """Return the simulation of `simulate`. ``events`` are by topic; None stands for the only one."""
     # Events may be of any time: their rows must not expire.
     catalog = Catalog([declaration])
-    deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in catalog.pipelines])
+    # The oracle knows no lookups.
+    pipelines = [p for p in catalog.pipelines if not any(step.join for step in lineage(p, catalog.pipelines))]
+    if not pipelines:
+        raise PipelineError("pipelines that join a lookup cannot be simulated", hint="test them with `run`")
+    deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in pipelines])
     plan, topics = replace(draw_plan(seed), corrected_at=None, repairs=True), list(map(deployment.source, events))
     messages, times = [], []
     for topic, some in zip(topics, events.values(), strict=True):

@@ -14,12 +14,16 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
 from fluvial.columns import spans_from_strings
 from fluvial.declare.graph import Catalog
+from fluvial.declare.lookups import VALID_FROM
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.plans import plan_topics
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.lookups import find_lookup
 from fluvial.provision.tables import table_spec
 from fluvial.records import Column, DoubleLists, Spans, StringLists
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
+from fluvial.stream_apps.operators.lookup_table import LookupTable
+from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
@@ -135,6 +139,7 @@ def run(
     until: datetime | str | None = None,
     topic: str | None = None,
     schema_dir: Path = SCHEMA_DIR,
+    lookups: Mapping[str, Iterable[Event]] | None = None,
 ) -> Result:
     """Run a pipeline, or all of a declaration, on events and return the rows, late events and dead letters.
 
@@ -147,14 +152,16 @@ def run(
         until: how far the time of all keys advances after the last event, which closes windows. Only final rows reach the
             pipelines that read another pipeline.
         topic: the topic of the events, instead of a dict.
+        lookups: the versions of each lookup by its name: key, fields, and ``valid_from`` (by default 1970) or ``deleted``.
 
     Raises:
         PipelineError: the declaration reads no such topic, or several and none is named.
-        SchemaError: an event does not fit its schema.
+        LookupsError: it has no such lookup.
+        SchemaError: an event or a version does not fit its schema.
     """
     deployment = Deployment(Catalog([declaration_of(declared, schema_dir)]))
     with announced_compilation(lambda message: sys.stderr.write(f"fluvial: {message}\n")):
-        worker = MemoryWorker(deployment)
+        worker = MemoryWorker(deployment, lookups_in_memory(deployment, lookups or {}))
         for name, some in events.items() if isinstance(events, Mapping) else [(topic, events)]:
             worker.publish_events(deployment.source(name), list(some))
         if until is not None:
@@ -186,11 +193,42 @@ def encoded(deployment: Deployment, topic: str, events: Iterable[Event]) -> Iter
             raise SchemaError(f"event {number}: {e.message}", hint=e.hint) from None
 
 
+def lookups_in_memory(deployment: Deployment, versions: Mapping[str, Iterable[Event]]) -> Lookups:
+    """Return lookups whose versions, by name, all pipelines know from their start.
+
+    Raises:
+        LookupsError, SchemaError: a lookup is not declared, or a version does not fit it.
+    """
+    tables = {name: LookupTable(lookup) for name, lookup in deployment.catalog.lookups.items()}
+    for name, some in versions.items():
+        append_versions(deployment, tables[find_lookup(deployment.catalog, name).name], some)
+    starts = {(p.name, lookup.name): tables[lookup.name].end for p in deployment.pipelines for lookup in p.join}
+    return Lookups(tables, starts)
+
+
+def append_versions(deployment: Deployment, table: LookupTable, versions: Iterable[Event]) -> None:
+    """Add versions to a table, as if they were read from its topic.
+
+    Raises:
+        SchemaError: one does not fit the lookup.
+    """
+    topic = table.lookup.topic
+    try:
+        values = [value for _, value in encoded(deployment, topic, ({VALID_FROM: 0, **one} for one in versions))]
+    except SchemaError as e:
+        message = f"lookup {table.lookup.name}, version {e.message.removeprefix('event ')}"
+        raise SchemaError(message, hint=e.hint) from None
+    plain = [PlainRecord(offset, ANY_TIME_MS, None, value) for offset, value in enumerate(values, table.end)]
+    records = columns_of(topic, 0, plain, table.end + len(plain))
+    table.extend(deployment.decoder(topic).decode(records).columns, records.offset, records.next_offset)
+
+
 class MemoryWorker:
     """All partitions of every topic with their logs, processed like a backlog by ``fluvial run --until-caught-up``."""
 
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(self, deployment: Deployment, lookups: Lookups = NO_LOOKUPS) -> None:
         self._deployment = deployment
+        self._lookups = lookups
         self._stages = {
             (topic, partition): self._new_stage(topic, partition)
             for topic in deployment.plans
@@ -252,6 +290,7 @@ class MemoryWorker:
             limit=DeadLetterLimit(ratio=2.0, run=ANY_TIME_MS),
             max_ahead_ms=0,
             upstream_partitions=PARTITIONS * len(plan.upstream_topics),
+            lookups=self._lookups,
         )
 
     def _process(self, place: tuple[str, int]) -> None:

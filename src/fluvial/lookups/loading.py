@@ -1,0 +1,59 @@
+"""Load the lookups that pipelines join, and agree on the positions with which these start (R101).
+
+A new pipeline should join old events with all versions that exist, although their marks are further on in the log. So the first
+process that runs it records the current position, and the first record of each pipeline and generation counts for everyone.
+"""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from fluvial.avro.schema import SchemaSource
+from fluvial.declare.lookups import starts_topic
+from fluvial.declare.pipelines import Pipeline
+from fluvial.lookups.log import LookupLog
+from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.operators.lookups import Lookups
+from fluvial.transport.admin import partition_counts
+from fluvial.transport.deployment import Deployment
+from fluvial.transport.messages import read_to_end, write_records
+
+
+def load_lookups(kafka: KafkaSettings, schemas: SchemaSource, pipelines: Sequence[Pipeline]) -> Lookups:
+    """Return all versions of the lookups that some pipelines join. Blocking.
+
+    Raises:
+        ProvisioningError, TransportError: a topic is missing, or a server does not answer.
+    """
+    declared = {lookup.name: lookup for pipeline in pipelines for lookup in pipeline.join}
+    logs = {name: LookupLog(kafka, lookup, schemas) for name, lookup in declared.items()}
+    tables = {name: log.new_table() for name, log in logs.items()}
+    return Lookups(tables, read_new=lambda table: logs[table.lookup.name].extend(table))
+
+
+def load_started_lookups(
+    settings: Settings, schemas: SchemaSource, pipelines: Sequence[Pipeline], deployment: Deployment
+) -> Lookups:
+    """Return `load_lookups` with the start of each pipeline, which is recorded if it has none. Raises the same errors."""
+    lookups = load_lookups(settings.kafka, schemas, pipelines)
+    if not lookups.tables:
+        return lookups
+    topic = settings.kafka.topic(starts_topic(settings.worker.group))
+    partition_counts(settings.kafka, {topic})  # fails if it is missing
+    joins = {
+        f"{pipeline.name}|{deployment.generation(pipeline.name)}|{table.lookup.name}|{table.log_id}": (pipeline, table)
+        for pipeline in pipelines
+        for table in lookups.tables_of(pipeline)
+    }
+    recorded = _read_starts(settings.kafka, topic)
+    if missing := {key: b"%d" % table.end for key, (_, table) in joins.items() if key not in recorded}:
+        write_records(settings.kafka, topic, missing)
+        recorded = _read_starts(settings.kafka, topic)
+    for table in lookups.tables.values():  # another process may just have recorded a later position
+        lookups.read_new(table)
+    starts = {(pipeline.name, table.lookup.name): recorded[key] for key, (pipeline, table) in joins.items()}
+    return replace(lookups, starts=starts)
+
+
+def _read_starts(kafka: KafkaSettings, topic: str) -> Mapping[str, int]:
+    messages = list(read_to_end(kafka, topic, 1))
+    return {(message.key() or b"").decode(): int(message.value() or 0) for message in reversed(messages)}

@@ -1,0 +1,84 @@
+"""The former positions of a pipeline's lookups, with which some of its rows and open windows were computed (R102).
+
+Joining an event again at these positions gives the keys that it has had, whose rows are recomputed or deleted.
+"""
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluvial.engine.layout import Table, fields
+from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.functions import apply_functions
+from fluvial.stream_apps.operators.lookups import LiveJoin, LookupChange, LookupJoin
+from fluvial.stream_apps.repair.pending import blank_entries
+from fluvial.stream_apps.repair.ranges import ENDLESS
+
+# The `is_row` of a pending entry for new versions. Its `key` is the offset of their mark.
+NEW_VERSIONS = 2
+
+# The mark at `offset` has replaced the `position` of a `lookup`, at which events through the time `last` were joined.
+FORMER = fields("offset lookup position last")
+
+
+@dataclass(frozen=True, slots=True)
+class JobJoin:
+    """The join of a repair, and the positions before it, `FORMER` each."""
+
+    current: LookupJoin
+    former: Table
+
+    def since(self, offset: int) -> "JobJoin":
+        """Return it without the positions that marks before an offset have replaced."""
+        return replace(self, former=self.former[self.former["offset"] >= offset])
+
+    def changed_events(self, batch: StageBatch) -> StageBatch:
+        """Return each event whose match has changed, as the pipeline has read it at any of the positions.
+
+        Raises:
+            PipelineError: a function of the pipeline fails.
+        """
+        pipeline, former = self.current.pipeline, self.former
+        positions = [np.unique(former["position"][former["lookup"] == n]) for n in range(len(pipeline.join))]
+        return apply_functions(pipeline, self.current.changed_events(batch, positions))
+
+
+class FormerPositions:
+    """Those of one partition. Not thread-safe."""
+
+    def __init__(self, join: LiveJoin) -> None:
+        self._join = join
+        self._former = np.zeros(0, FORMER)
+
+    def note(self, changes: Iterable[LookupChange], newest_ms: int) -> Table:
+        """Return the pending entries for changes. No event so far is after ``newest_ms``, so later versions need none."""
+        backdated = np.array([change for change in changes if change.valid_from <= newest_ms], np.int64).reshape(-1, 4)
+        former, entries = np.zeros(len(backdated), FORMER), blank_entries(len(backdated))
+        former["offset"], former["lookup"], former["position"], valid_from = backdated.T
+        entries["key"], entries["first"] = former["offset"], np.maximum(valid_from, -ENDLESS)
+        entries["is_row"], entries["events"] = NEW_VERSIONS, 1
+        former["last"] = entries["last"] = newest_ms
+        self._former = np.concatenate([self._former, former])
+        return entries
+
+    def for_job(self) -> JobJoin:
+        """Return the current join and the former positions."""
+        return JobJoin(self._join.current, self._former)
+
+    def forget_settled(self, entries: Table) -> None:
+        """Forget the positions that none of these pending entries needs: all windows of their time are closed and repaired."""
+        unsettled = entries[(entries["is_due"] == 1) | (entries["wake_at"] < ENDLESS)]
+        window = self._join.current.pipeline.window
+        self._former = self._former[window.last_end(self._former["last"]) >= unsettled["first"].min(initial=ENDLESS)]
+
+    def state(self, buffer: SnapshotBuffer) -> State:
+        """Return a copy of the state."""
+        return {**store_table("former_positions", self._former, buffer)}
+
+    def restore(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        """Restore a state that `state` returned."""
+        self._former = load_table(arrays, "former_positions", lambda n: np.zeros(n, FORMER)).copy()
