@@ -44,6 +44,7 @@ FINE = Pipeline(
 )
 HOURS = Pipeline(source=FINE, key=(), window=Tumbling(timedelta(hours=1)), aggregates={{"total": Sum("total")}}, table="hours")
 OTHER = Pipeline(source=READINGS, key="sensor_id", window=Tumbling(timedelta(hours=1)), table="other")
+VISITS = Pipeline(source=READINGS, key="sensor_id", window=Session(timedelta(minutes=3)), table="visits")
 RULES = [AlertRule("high", "fine", Threshold(above=bound), "total") for bound in {bounds}]
 DECLARATION = Declaration(({pipelines}), alerts=RULES)
 """
@@ -184,7 +185,9 @@ def test_windows_that_lack_deleted_events_keep_their_rows_until_the_archive_has_
     site.delete_before(cut)
 
     site.configure(generation=5)
-    assert "fine keeps its rows of windows before" in site.run().err
+    warnings = site.run().err
+    assert "fine keeps its rows of windows before" in warnings
+    assert "their rows lack events until" in warnings
     assert site.differences("fine", 5, "sensor_id") == site.differences("hours", 60) == []
     assert {row["count"] for row in site.rows("other") if row["window_start"] == START} == {60}
     assert {row["generation"] for row in site.rows("fine")} == {0, 5}
@@ -194,7 +197,9 @@ def test_windows_that_lack_deleted_events_keep_their_rows_until_the_archive_has_
     assert change["recomputed_from"] == iso_from_ms(START + 80 * MINUTE)
     assert "can be replaced by incomplete ones" in site.plan("--incomplete")["fine"]["losses"][0]
     assert site.plan("--archive", "archive")["fine"]["recomputed_from"] is None
-    assert "LOSES    late events" in site.run("apply", "--archive", "archive", "--no-wait", code=1).out
+    declined = site.run("apply", "--archive", "archive", "--no-wait", code=1).out
+    assert "LOSES    late events" in declined
+    assert "with --no-wait, rows lack events until" in declined
     site.interrupt("apply.after-seed", "--archive", "archive")
     site.interrupt("apply.after-corrected-rows", "--archive", "archive")
     # The workers have published the window without its late reading too, but the table has never had that row.
@@ -256,17 +261,40 @@ def test_old_and_new_windows_meet_without_overlap_where_the_log_begins(site: Sit
     assert site.differences("hours", 60) == []
 
 
-@pytest.mark.soak
-def test_replays_are_repeated_if_nothing_is_repaired(site: Site) -> None:
+def test_no_rebuild_undoes_a_replay_if_nothing_is_repaired(site: Site) -> None:
+    site.declare(pipelines="FINE,")
     site.configure(repair=False)
     site.produce([*range(10), 70, *range(10, 70)])
     site.close_windows(200)
     site.run()
     site.run("replay", "fine", "--from", iso_from_ms(START), code=3)
-    site.declare(more=ADDED)
+    site.run()
+
+    site.configure(generation=2)
+    assert "run `fluvial apply` with worker.generation=2" in site.run("run", "--until-caught-up", code=1).err
+
+    site.declare(pipelines="FINE,", more=ADDED)
     assert "repeat 1 of its replays" in site.plan()["fine"]["effects"]
+    site.interrupt("apply.after-corrected-rows")
+    # The replay's rows are in the table before any of the workers, which lack the late events.
+    assert {row["generation"] for row in site.rows("fine")} == {1, 3}
+    assert site.differences("fine", 5, "sensor_id") == []
     site.run("apply")
     assert site.differences("fine", 5, "sensor_id", more=", max(value) AS peak") == []
+
+
+@pytest.mark.soak
+def test_replays_of_sessions_are_repeated_after_a_confirmation(site: Site) -> None:
+    site.declare(pipelines="VISITS,")
+    site.configure(repair=False)
+    site.run("init")
+    site.produce([0, 5, 70, 2])
+    site.close_windows(200)
+    site.run()
+    site.run("replay", "visits", "--from", iso_from_ms(START), code=3)
+    assert "until their replays have ended" in site.plan("--rebuild", "visits")["visits"]["losses"][0]
+    site.run("apply", "--rebuild", "visits", "--yes")
+    assert [row["count"] for row in site.rows("visits") if row["sensor_id"] == "a"] == [3, 1]
 
 
 @pytest.mark.soak

@@ -19,7 +19,7 @@ from fluvial.change.compare import (
 from fluvial.change.deployed import read_deployed
 from fluvial.change.reach import Cut, horizon_of, now_ms
 from fluvial.change.rebuilds import RebuildPlanner, widest
-from fluvial.change.replays import replays_to_repeat
+from fluvial.change.replays import needs_written_rows, replays_to_repeat
 from fluvial.change.steps import Step, with_dependents
 from fluvial.change.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
 from fluvial.declare.graph import Catalog
@@ -158,7 +158,9 @@ class _ChangePlanner:
         for step in self._steps.values():
             if step.name in reasons or step.name in self._added:
                 rebuild = self._plan_rebuild(step, reasons.get(step.name, []))
-                rebuilds[step.name] = replace(rebuild, status=status, is_held=self._is_held(step))
+                rebuilds[step.name] = replace(
+                    rebuild, status=status, is_held=self._options.waits and self._keeps_table(step)
+                )
                 changes.append(self._describe(step, rebuild, reasons.get(step.name, [])))
             elif step.name in rebuilds and rebuilds[step.name].is_unfinished:
                 changes.append(self._describe_unfinished(step, rebuilds[step.name]))
@@ -324,10 +326,10 @@ class _ChangePlanner:
             return replace(rebuild, horizon=None, lost_log=None, deletes_from=deletes_from)
         return replace(rebuild, horizon=limit, deletes_from=limit.complete_from)
 
-    def _is_held(self, step: Step) -> bool:
+    def _keeps_table(self, step: Step) -> bool:
+        """Return whether the rows of a step replace those that its table has."""
         table = self._tables.get(step.name)
-        has_rows = table is not None and not (step.name in self._added or table.is_missing or table.replaced_because)
-        return has_rows and self._options.waits
+        return table is not None and not (step.name in self._added or table.is_missing or table.replaced_because)
 
     def _next_generation(self, step: Step) -> int:
         """Return a generation above all that the rows and the state of a step can have."""
@@ -394,7 +396,7 @@ class _ChangePlanner:
         else:
             yield f"compute {windows}, from the new output of {step.upstream[-1]}"
         table = self._tables[step.name]
-        if horizon and not (table.replaced_because or table.is_missing):
+        if horizon and self._keeps_table(step):
             without = f", without {', '.join(table.added)}" if table.added else ""
             yield f"keep the rows of earlier windows as they are{without}: some of their events are gone"
         elif limit and step.name in self._added:
@@ -407,8 +409,7 @@ class _ChangePlanner:
             yield f"repeat {count} of its replays"
         if rebuild.combines_partitions:
             yield "combine the events of keys that have moved to other partitions"
-        table = self._tables[pipeline.name]
-        if pipeline.name not in self._summaries and not (table.replaced_because or table.is_missing):
+        if pipeline.name not in self._summaries and self._keeps_table(self._steps[pipeline.name]):
             yield "delete the rows of these windows that no longer follow from the declaration"
         if rebuild.rules:
             yield f"evaluate {', '.join(rebuild.rules)} again: receivers of alerts are notified again"
@@ -417,12 +418,14 @@ class _ChangePlanner:
         table, limit = self._tables[step.name], self._rebuilds.limits[step.name]
         for column in table.dropped:
             yield f"the values of column {column}"
-        if table.replaced_because and (count := self._count_irreplaceable(step, limit, rebuild)):
+        if table.replaced_because and (count := self._count_irreplaceable(step, limit)):
             yield f"{count:,} rows whose events are gone. To keep them, give the pipeline another table name"
         if not pipeline.window.has_history and pipeline.source in self._widened:
             yield "a key that has moved can keep the row of its former partition, until a rebuild without these records"
         if self._options.workers_lack_archive and pipeline.is_repaired and self._uses_archive(step.name):
             yield "late events of the archived windows, unless the workers have the setting worker.archive"
+        if self._keeps_table(step):
+            yield from self._incomplete_rows(step, pipeline, rebuild)
         if limit is None:
             return
         boundary = iso_from_ms(limit.complete_from)
@@ -434,6 +437,19 @@ class _ChangePlanner:
                 "--incomplete continues them with the remaining events"
             )
 
+    def _incomplete_rows(self, step: Step, pipeline: Pipeline, rebuild: Rebuild) -> Iterator[str]:
+        """Yield why complete rows would be replaced by incomplete ones, although their events are there."""
+        if not self._options.waits:
+            yield (
+                "complete rows for a while: with --no-wait, rows lack events until the workers have caught up and have "
+                "repaired them. Without it, the table keeps its rows until then"
+            )
+        elif needs_written_rows(pipeline) and (self._repeated_replays(step) or rebuild.combines_partitions):
+            yield "complete rows for a while: sessions, and what reads them, lack events until their replays have ended"
+        ledgers = [manifest.ledger.get(step.name, {}) for manifest in self._deployed.manifests.values()]
+        if not pipeline.is_repaired and (repaired := sum(ledger.get("repaired", 0) for ledger in ledgers)):
+            yield f"{repaired:,} late events that repairs have added, because it now drops them. `fluvial replay` adds them again"
+
     def _newest_ms(self, step: Step) -> int:
         topic = self._event_topic(step)
         if topic in self._emptied:
@@ -441,7 +457,7 @@ class _ChangePlanner:
             return summary.first_open_start if summary else now_ms()
         return self._deployed.newest_ms(topic) or now_ms()
 
-    def _count_irreplaceable(self, step: Step, limit: Horizon | None, rebuild: Rebuild) -> int:
+    def _count_irreplaceable(self, step: Step, limit: Horizon | None) -> int:
         """Return the number of rows that a table loses if it is dropped."""
         if limit is not None:
             return sum(map(len, self._rows.scan(step.name, WindowRange(ALL_TIMES.begin, limit.complete_from))))

@@ -2,7 +2,6 @@
 
 import logging
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from dataclasses import replace
 
 from fluvial.avro.registry import Registry
@@ -10,6 +9,7 @@ from fluvial.cassandra import connected
 from fluvial.change import ChangeError
 from fluvial.change.deployed import Deployed, read_deployed
 from fluvial.change.rebuilds import RebuildPlanner
+from fluvial.change.replays import replays_to_repeat
 from fluvial.change.stored_rows import StoredRows
 from fluvial.declare.fingerprints import digest_of
 from fluvial.declare.graph import Catalog
@@ -35,6 +35,7 @@ def record_raised_generation(
     """Return the record for a worker whose generation is above the recorded one. The first such worker writes it. Blocking.
 
     Raises:
+        ChangeError: computing the rows again would undo replays, which only `fluvial apply` repeats.
         FluvialError: Kafka does not answer, or does not accept the record.
     """
     try:
@@ -62,22 +63,37 @@ def record_raised_generation(
 def _plan_reprocessing(
     settings: Settings, catalog: Catalog, registry: Registry, deployed: Deployed
 ) -> dict[str, Rebuild]:
-    with ExitStack() as stack:
-        try:
-            is_cut = any(any(topic.first_offsets) for topic in deployed.logs.values())
-            session = stack.enter_context(connected(settings.cassandra, "read")) if is_cut else None
-            rows = session and StoredRows(session, settings.cassandra.keyspace)
+    try:
+        with connected(settings.cassandra, "read") as session:
+            rows = StoredRows(session, settings.cassandra.keyspace)
+            _refuse_to_undo_replays(settings, catalog, rows, deployed)
             rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, rows), deployed)
-        except FluvialError as e:  # workers need not be able to read the tables
-            log.info("only broker timestamps tell which windows lack events: %s", e.message)
-            rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, None), deployed)
+    except ChangeError:
+        raise
+    except FluvialError as e:  # workers start without Cassandra too
+        log.warning("replays may be undone, and only broker timestamps tell which windows lack events: %s", e.message)
+        rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, None), deployed)
     for name, rebuild in rebuilds.items():
         if rebuild.horizon is not None:
             boundary = iso_from_ms(rebuild.horizon.complete_from)
             log.warning("%s keeps its rows of windows before %s: some of their events are gone", name, boundary)
     if deployed.manifests:
-        log.warning("all pipelines are computed again; `fluvial apply` then deletes the rows that no longer follow")
+        log.warning(
+            "worker.generation is raised: all pipelines are computed again, and their rows lack events until the workers "
+            "have caught up and have repaired them. `fluvial apply` then deletes the rows that no longer follow. Run before "
+            "the workers, it also lets the tables keep their rows until the new ones are complete"
+        )
     return rebuilds
+
+
+def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: StoredRows, deployed: Deployed) -> None:
+    pipelines = catalog.select(settings.worker.pipelines) if deployed.manifests else ()
+    if names := [p.name for p in pipelines if replays_to_repeat(p, rows.replays(p.name), None)]:
+        generation = settings.worker.generation
+        raise ChangeError(
+            f"generation {generation} would undo replays of {', '.join(names)}: its rows would lack the events of these",
+            hint=f"run `fluvial apply` with worker.generation={generation}: it computes the rows and repeats the replays",
+        )
 
 
 def _plan_all(planner: RebuildPlanner, deployed: Deployed) -> dict[str, Rebuild]:

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from fluvial.declare.pipelines import Pipeline
+from fluvial.declare.windows import Session
 from fluvial.replay.recompute import Lateness
 from fluvial.replay.records import DONE, PARTIAL, ReplayRecord
 from fluvial.timestamps import ms_from_datetime
@@ -36,6 +37,11 @@ def replays_to_repeat(
             is_after = generation is not None and record.generation > generation
             (repeated if is_after else earlier).append(EarlierReplay(*times, lateness, record.across_partitions))
     return [replay for replay in dict.fromkeys(earlier) if not any(_covers(other, replay) for other in repeated)]
+
+
+def needs_written_rows(pipeline: Pipeline) -> bool:
+    """Return whether a replay must wait until a rebuild's rows are in the table: it finds the parts of merged sessions there."""
+    return isinstance(pipeline.window, Session)
 
 
 def _covers(other: EarlierReplay, replay: EarlierReplay) -> bool:

@@ -80,7 +80,8 @@ def apply(
         bool,
         typer.Option(
             "--wait/--no-wait",
-            help="Wait until the new rows are complete, then replace the old ones. --no-wait: rows are replaced as they come.",
+            help="Wait until the new rows are complete, then replace the old ones. --no-wait replaces them at once, also "
+            "by rows that still lack events, and asks first.",
         ),
     ] = True,
     yes: YesOption = False,

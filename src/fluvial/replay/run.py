@@ -395,6 +395,8 @@ class ReplayRun:
         self._bad = 0
         self._read_seconds = 0.0
         self._has_read = asyncio.Event()
+        # During a rebuild, sinks may leave the rows in the result topic.
+        self._is_held = False
 
     async def run(self, *, dry: bool = False, resume: bool = False) -> ReplaySummary:
         """Run the replay. ``dry`` writes nothing, ``resume`` continues the newest unfinished replay.
@@ -412,7 +414,8 @@ class ReplayRun:
             table = describe_table(session, s.cassandra.keyspace, p.table.name)
             records = ReplayRecords(session, s.cassandra.keyspace)
             source = await stack.enter_async_context(self._source())
-            generation = (await asyncio.to_thread(read_deployment, s)).generation(p.name)
+            deployment = await asyncio.to_thread(read_deployment, s)
+            generation, self._is_held = deployment.generation(p.name), deployment.is_held(p.name)
             if resume:
                 record = await asyncio.to_thread(unfinished_run, records, p.name, self._side or p.result_topic)
                 plan = plan_of_run(record, source.name, p, self._topic)
@@ -551,7 +554,8 @@ class ReplayRun:
         return Cascade(encoder, await stack.enter_async_context(Publisher(s.kafka)))
 
     async def _wait_for_sink(self, verb: str) -> bool:
-        return await wait_for_sink(self._settings, self._pipeline.result_topic, verb, self._report)
+        topic = self._pipeline.result_topic
+        return not self._is_held and await wait_for_sink(self._settings, topic, verb, self._report)
 
     def _reading(self, progress: ReadProgress) -> None:
         left = progress.total - progress.done

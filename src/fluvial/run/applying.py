@@ -1,7 +1,7 @@
 """Carry out the plan of `fluvial apply`. Each phase is recorded in Kafka, so an interrupted run can be repeated."""
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,7 +21,7 @@ from fluvial.change.plan import ChangePlan
 from fluvial.change.progress import RebuildProgress
 from fluvial.change.reach import now_ms
 from fluvial.change.rebuilds import RebuildPlanner
-from fluvial.change.replays import EarlierReplay, replays_to_repeat
+from fluvial.change.replays import EarlierReplay, needs_written_rows, replays_to_repeat
 from fluvial.change.steps import Step, plan_steps
 from fluvial.change.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.declare.alert_rules import ALERTS_TOPIC
@@ -106,11 +106,17 @@ class Application:
             return self._applied
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, Pipeline)]
         self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, steps))
+        replays = {step.name: self._replays_to_repeat(step, pipeline) for step, pipeline in pipelines}
+        needs_rows = {step.name for step, pipeline in pipelines if replays[step.name] and needs_written_rows(pipeline)}
+        # The other replays come first, so that readers never see the rows that they replace.
+        later = [step for step in steps if not needs_rows.isdisjoint((*step.upstream, step.name))]
+        self._repeat_replays([step for step in steps if step not in later], replays)
         if held_pipelines := [pipeline for _, pipeline in pipelines if self._deployment.is_held(pipeline.name)]:
             self._release(held_pipelines)
         self._wait_for_sinks()
-        for step, pipeline in pipelines:
-            self._repeat_replays(step, pipeline)
+        self._repeat_replays(later, replays)
+        if later:
+            self._wait_for_sinks()
         self._delete_old_rows(pipelines)
         self._wait_for_sinks()
         rebuilds = [self._deployment.rebuilds[step.name] for step in steps]
@@ -215,12 +221,12 @@ class Application:
                     await sink.write_ahead(records)
 
     def _wait_for_sinks(self) -> None:
-        steps = self._with_status("log")
+        steps = [step for step in self._with_status("log") if not self._deployment.is_held(step.name)]
         topics = [step.declared.result_topic for step in steps if isinstance(step.declared, Pipeline)]
         has_rules = any(self._deployment.rebuilds[step.name].rules for step in steps)
         self._services.wait_for_sinks([*topics, *([self._settings.kafka.topic(ALERTS_TOPIC)] if has_rules else [])])
 
-    def _repeat_replays(self, step: Step, pipeline: Pipeline) -> None:
+    def _replays_to_repeat(self, step: Step, pipeline: Pipeline) -> list[EarlierReplay]:
         s, rebuild = self._settings, self._deployment.rebuilds[step.name]
         with connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
             rows = StoredRows(session, s.cassandra.keyspace)
@@ -230,25 +236,38 @@ class Application:
                 begin = self._planner(registry).earliest_event_ms(pipeline.source, "", ALL_TIMES.begin)
                 end = now_ms() + int(s.worker.max_ahead_seconds * 1000)
                 replays += [EarlierReplay(begin, end, "unlimited", across_partitions=True)] if begin < LATEST_MS else []
-        for replay in replays:
-            for begin, archive in self._replay_sources(step, replay):
-                self._report(ProgressStep("replay", f"{step.name} from {iso_from_ms(begin)}"))
-                request = ReplayRequest(
-                    step.name,
-                    begin,
-                    replay.end,
-                    replay.lateness,
-                    across_partitions=replay.across_partitions,
-                    incomplete=True,  # the range begins at the horizon
-                    archive=archive,
-                )
-                summary = asyncio.run(ReplayRun(s, self._catalog, request).run())
-                if summary.counts.open_split_windows:
-                    self._applied.notes.append(
-                        f"{summary.counts.open_split_windows:,} windows of {step.name} are still open, and may have events in "
-                        f"several partitions. When they are closed, run `fluvial replay {step.name} --across-partitions --from …`"
-                    )
-                self._wait_for_sinks()
+        return replays
+
+    def _repeat_replays(self, steps: Sequence[Step], replays: Mapping[str, Sequence[EarlierReplay]]) -> None:
+        """Repeat the replays of some steps, and wait until workers have repaired what reads their rows."""
+        replayed = [step for step in steps if replays.get(step.name)]
+        for step in replayed:
+            for replay in replays[step.name]:
+                for begin, archive in self._replay_sources(step, replay):
+                    self._replay(step, replay._replace(begin=begin), archive)
+        names = {step.name for step in replayed}
+        if readers := [step for step in self._with_status("log") if not names.isdisjoint(step.upstream)]:
+            self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, readers))
+
+    def _replay(self, step: Step, replay: EarlierReplay, archive: str | None) -> None:
+        if not self._deployment.is_held(step.name):  # it compares its rows with the table's
+            self._wait_for_sinks()
+        self._report(ProgressStep("replay", f"{step.name} from {iso_from_ms(replay.begin)}"))
+        request = ReplayRequest(
+            step.name,
+            replay.begin,
+            replay.end,
+            replay.lateness,
+            across_partitions=replay.across_partitions,
+            incomplete=True,  # the range begins at the horizon
+            archive=archive,
+        )
+        summary = asyncio.run(ReplayRun(self._settings, self._catalog, request).run())
+        if summary.counts.open_split_windows:
+            self._applied.notes.append(
+                f"{summary.counts.open_split_windows:,} windows of {step.name} are still open, and may have events in "
+                f"several partitions. When they are closed, run `fluvial replay {step.name} --across-partitions --from …`"
+            )
 
     def _replay_sources(self, step: Step, replay: EarlierReplay) -> list[tuple[int, str | None]]:
         """Return from when to repeat a replay, and with which archive; the log comes last, because it has the newest records."""

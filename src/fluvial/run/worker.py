@@ -130,7 +130,10 @@ def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
 
 
 def _check_stores(settings: Settings, catalog: Catalog) -> None:
-    """Refuse a log other than that of the tables' rows. Workers do not need Cassandra, and sinks check this too."""
+    """Refuse a log other than that of the tables' rows. Without Cassandra, start anyway: only repairs need it.
+
+    Sinks make the same check before they write.
+    """
     from fluvial.stores.losses import find_topic_losses, require_same_log  # imports Cassandra's driver
 
     try:
