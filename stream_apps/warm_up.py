@@ -39,6 +39,7 @@ from fluvial.stream_apps.placement import Partitioning, key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.fetch import compile_kernels
+from fluvial.transport.outgoing import compile_writing_kernels
 
 log = logging.getLogger(__name__)
 
@@ -51,6 +52,7 @@ def compile_all(catalog: Catalog) -> None:
     _warm_up_plans(catalog, catalog.plans())
     compile_built_in_aggregates()
     compile_kernels()
+    compile_writing_kernels()
 
 
 def try_pipelines(catalog: Catalog, pipelines: Collection[Pipeline]) -> None:

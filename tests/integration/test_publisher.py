@@ -1,7 +1,8 @@
 """The publisher with a real Kafka: acknowledged records are in the log once and in order, all others are reported."""
 
 import asyncio
-from collections.abc import Iterator
+import random
+from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 
 import numpy as np
@@ -12,10 +13,15 @@ from fluvial.errors import PublishError
 from fluvial.producers.ticks import partition_tick
 from fluvial.records import Spans
 from fluvial.settings import KafkaSettings
+from fluvial.transport.brokers import Brokers
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.messages import read_to_end
 from fluvial.transport.partitioner import partition_for
-from fluvial.transport.publisher import ProducerRecord, Publisher
-from support.transport import ends, fresh_topic
+from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
+from fluvial.transport.record_batches import CODECS
+from fluvial.transport.transactions import TransactionalPublisher
+from support.proxy import Proxy
+from support.transport import ends, eventually, fresh_topic
 
 pytestmark = pytest.mark.integration
 
@@ -130,22 +136,6 @@ async def test_unreachable_brokers_are_reported_without_hanging() -> None:
         await delivery
 
 
-async def test_nothing_is_published_after_a_fatal_error(kafka: KafkaSettings) -> None:
-    class Fatal:
-        """A fenced or corrupted producer, as librdkafka reports it."""
-
-        def fatal(self) -> bool:
-            return True
-
-        def str(self) -> str:
-            return "sequence numbers are out of order"
-
-    async with Publisher(kafka) as publisher:
-        publisher._config["error_cb"](Fatal())
-        with pytest.raises(PublishError, match="sequence numbers are out of order"):
-            await publisher.publish("topic", None, spans([b"1"]))
-
-
 async def test_publishing_waits_for_capacity(kafka: KafkaSettings) -> None:
     with fresh_topic(kafka) as topic:
         async with Publisher(kafka, max_in_flight=1_000) as publisher:
@@ -165,3 +155,124 @@ async def test_tick_for_a_compacted_topic_names_compaction(kafka: KafkaSettings)
                 PublishError, match=f"a compacted topic rejects .* set cleanup.policy=delete on {topic}"
             ):
                 await (await publisher.publish_records(topic, [partition_tick(0, 1_000)]))
+
+
+@pytest.mark.parametrize("codec", CODECS)
+async def test_columns_of_headers_and_partitions_are_published_with_each_codec(
+    kafka: KafkaSettings, codec: str
+) -> None:
+    values = [b"%d" % n * 100 for n in range(3_000)]
+    origins = [b"%d" % n if n % 3 else None for n in range(len(values))]
+    with fresh_topic(kafka, partitions=2, **{"message.timestamp.type": "LogAppendTime"}) as topic:
+        async with Publisher(kafka.model_copy(update={"compression": codec})) as publisher:
+            partitions, headers = np.arange(len(values)) // 2_900, {"origin": spans(origins)}
+            delivery = await publisher.publish(topic, None, spans(values), partition=partitions, headers=headers)
+        records = read_all(kafka, topic, 2)
+    assert [(m.partition(), m.value()) for m in records] == list(zip(partitions.tolist(), values, strict=True))
+    assert [m.headers() for m in records] == [origin and [("origin", origin)] for origin in origins]
+    assert delivery.broker_ms in {m.timestamp()[1] for m in records}
+
+
+@contextmanager
+def proxied(kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
+    """Send the records of publishers through a proxy, but not their other requests."""
+    host, _, port = kafka.brokers.rpartition(":")
+    with Proxy((host, int(port))) as proxy:
+        monkeypatch.setattr(Brokers, "leader", lambda brokers, _: brokers.at("127.0.0.1", proxy.port))
+        yield proxy
+
+
+async def store_without_response(
+    proxy: Proxy, kafka: KafkaSettings, topic: str, publishing: Awaitable[Delivery]
+) -> Delivery:
+    """Return a delivery when the broker has stored its records, and the proxy holds back the response."""
+    before = ends(kafka, topic)
+    proxy.delay(600)
+    delivery = await publishing
+    await eventually(lambda: ends(kafka, topic) != before)
+    assert not delivery.future.done()
+    return delivery
+
+
+async def test_batch_whose_response_is_lost_is_stored_once(
+    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with fresh_topic(kafka) as topic, proxied(kafka, monkeypatch) as proxy:
+        async with Publisher(kafka) as publisher:
+            await (await publisher.publish(topic, None, spans([b"0"])))
+            lost = await store_without_response(
+                proxy, kafka, topic, publisher.publish(topic, None, spans([b"1", b"2"]))
+            )
+            await publisher.publish(topic, None, spans([b"3"]))
+            proxy.restore()
+            proxy.reset()
+        assert [m.value() for m in read_all(kafka, topic)] == [b"0", b"1", b"2", b"3"]
+    assert lost.broker_ms is None
+
+
+async def test_record_after_an_expired_batch_is_not_taken_for_its_repetition(
+    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with fresh_topic(kafka) as topic, proxied(kafka, monkeypatch) as proxy:
+        async with Publisher(kafka) as publisher:
+            await (await publisher.publish(topic, None, spans([b"0"])))
+            lost = await store_without_response(proxy, kafka, topic, publisher.publish(topic, None, spans([b"1"])))
+            proxy.refuse()
+            with monkeypatch.context() as patch:
+                patch.setattr(publisher._unacknowledged, "_timeout_seconds", 1)
+                with pytest.raises(PublishError, match="did not acknowledge"):
+                    await lost
+            await eventually(lambda: not any(publisher._producer._waiting))
+            proxy.restore()
+            await (await publisher.publish(topic, None, spans([b"2"])))
+        assert [m.value() for m in read_all(kafka, topic)] == [b"0", b"1", b"2"]
+
+
+async def test_records_are_stored_once_and_in_order_despite_many_reconnects(
+    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng, count = random.Random(30), 0
+    with fresh_topic(kafka, partitions=3) as topic, proxied(kafka, monkeypatch) as proxy:
+        proxy.delay(0.005)
+        async with Publisher(kafka, gapless=True, linger_ms=0) as publisher:
+            while proxy.connections < 15:
+                numbers = spans([b"%d" % n for n in range(count, count + rng.randint(1, 50))])
+                count += len(numbers)
+                delivery = await publisher.publish(topic, numbers, numbers)
+                await asyncio.sleep(rng.uniform(0, 0.008))
+                if rng.random() < 0.4:
+                    proxy.reset()
+                    await delivery
+        records = read_all(kafka, topic, 3)
+    placed = [(m.partition(), int(m.value())) for m in records]
+    assert sorted(number for _, number in placed) == list(range(count))
+    assert placed == sorted(placed)
+
+
+async def test_only_committed_transactions_are_read(kafka: KafkaSettings) -> None:
+    with fresh_topic(kafka, partitions=2) as topic:
+
+        async def publish(publisher: Publisher, value: bytes) -> None:
+            await (await publisher.publish(topic, None, spans([value] * 2), partition=np.arange(2)))
+
+        async with TransactionalPublisher(kafka, topic) as first:
+            await first.commit()
+            for value in (b"first", b"second"):
+                await publish(first, value)
+                await first.commit()
+            await publish(first, b"open when the successor starts")
+            async with TransactionalPublisher(kafka, topic) as successor:
+                with pytest.raises(PublishError, match="fenced"):
+                    await first.commit()
+                assert first.broken.is_set()
+                await publish(successor, b"third")
+                await successor.commit()
+                await publish(successor, b"open on leaving")
+        async with Publisher(kafka) as publisher:
+            await publish(publisher, b"last")
+
+        def committed_values() -> list[bytes]:
+            return [m.value() for m in sorted(read_to_end(kafka, topic, 2), key=lambda m: m.partition())]
+
+        await eventually(lambda: committed_values().count(b"last") == 2, 60)
+        assert committed_values() == [b"first", b"second", b"third", b"last"] * 2

@@ -48,6 +48,10 @@ class MockKafka:
         codes = (ctypes.c_int * len(errors))(*errors)
         self._library.rd_kafka_mock_push_request_errors_array(self._cluster, api_key, len(errors), codes)
 
+    def set_topic_error(self, topic: str, error: int) -> None:
+        """Report an error for a topic in the metadata."""
+        self._library.rd_kafka_mock_topic_set_error(self._cluster, topic.encode(), error)
+
     def _set_leader(self, topic: str, partition: int, broker: int) -> None:
         assert not self._library.rd_kafka_mock_partition_set_leader(self._cluster, topic.encode(), partition, broker)
 

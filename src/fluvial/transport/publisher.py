@@ -4,181 +4,41 @@ A trace travels in a header of the first record of those that are published toge
 """
 
 import asyncio
-import contextlib
-import logging
-import queue
-import threading
 import time
-from collections import deque
-from collections.abc import Callable, Generator, Iterable, Sequence
-from functools import partial
-from itertools import repeat
+from collections.abc import Mapping, Sequence
 from types import TracebackType
-from typing import Any, NamedTuple
+from typing import Self
 
 import numpy as np
-from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaException, Message, Producer
 
-from fluvial import failpoints
 from fluvial.errors import PublishError
 from fluvial.records import I64, RecordColumns, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.traces import MAX_LINKS, TRACEPARENT, TraceSpan
-from fluvial.transport.connection import librdkafka_producer_config
+from fluvial.transport.brokers import Brokers
+from fluvial.transport.deliveries import Delivery as Delivery
+from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
+from fluvial.transport.outgoing import OutgoingRecords, from_columns, from_records
+from fluvial.transport.outgoing import ProducerRecord as ProducerRecord
+from fluvial.transport.producer import BatchProducer
 from fluvial.transport.record_batches import header_value
-
-log = logging.getLogger(__name__)
+from fluvial.transport.sequences import Identities
 
 MAX_IN_FLIGHT_BYTES = 128 << 20
-# A dead letter contains a record of its topic's maximum size; by default, librdkafka rejects more than 1 MB for any topic.
-# The most that librdkafka counts in addition to key and value.
-RECORD_OVERHEAD_BYTES = 64
 TIMEOUT_SECONDS = 120.0
 LINGER_MS = 20
-CHUNK_RECORDS = 5_000
 DRAIN_SECONDS = 10.0
-POLL_SECONDS = 0.005
-
-DeliveryCallback = Callable[[KafkaError | None, Message], None]
-
-
-class ProducerRecord(NamedTuple):
-    """One record to publish, with headers; ``timestamp`` is in epoch ms, None lets the client set it."""
-
-    key: bytes | None
-    value: bytes | None
-    headers: tuple[tuple[str, bytes], ...] = ()
-    partition: int | None = None
-    timestamp: int | None = None
-
-
-class Delivery:
-    """The outcome of one `Publisher.publish`; await it.
-
-    ``broker_ms`` is then the timestamp that the broker has set for one of the records (epoch ms); None if producers set them.
-
-    Raises:
-        PublishError: a record was not acknowledged; it may or may not be in the log.
-    """
-
-    def __init__(self, topic: str, records: int, loop: asyncio.AbstractEventLoop) -> None:
-        self.topic = topic
-        self.records = records
-        self.future: asyncio.Future[None] = loop.create_future()
-        self.awaited = False
-        self.failed = 0
-        self.broker_ms: int | None = None
-        self.first_error: str | None = None
-        self._open = records
-        if records == 0:
-            self.future.set_result(None)
-
-    def __await__(self) -> Generator[Any, None, None]:
-        self.awaited = True
-        return asyncio.shield(self.future).__await__()
-
-    def abandon(self, why: str) -> None:
-        """Report every unfinished record as not acknowledged."""
-        self.settle(self._open, self._open, why)
-
-    def fail(self, why: str) -> None:
-        """Report the delivery as failed at once, and ignore later reports. The error is only raised if it is awaited."""
-        self.awaited = True
-        self.abandon(why)
-        self.future.exception()
-
-    def settle(self, records: int, failed: int, error: str | None) -> None:
-        """Count ``records`` more as settled, ``failed`` of them unacknowledged. Call it only on the event loop."""
-        self._open -= records
-        self.failed += failed
-        self.first_error = self.first_error or error
-        if self._open <= 0 and not self.future.done():
-            if self.failed:
-                self.future.set_exception(
-                    PublishError(
-                        f"{self.failed} of {self.records} records for {self.topic} were not acknowledged: "
-                        f"{self.first_error}",
-                        hint="they may or may not be in the log; publish them again if duplicates are recognised",
-                    )
-                )
-            else:
-                self.future.set_result(None)
-
-
-def _describe_failure(error: KafkaError, message: Message) -> str:
-    # The broker's response does not say why a record is invalid. Ticks are the usual records without a key.
-    if error.code() == KafkaError.INVALID_RECORD and message.key() is None:
-        return (
-            f"{error.str()}: a compacted topic rejects records without a key, such as ticks. Compaction also deletes "
-            f"events, so set cleanup.policy=delete on {message.topic()}"
-        )
-    return str(error.str())
-
-
-class DeliveryChunk:
-    """Delivery reports of up to `CHUNK_RECORDS` records, counted on the publisher's thread and settled together.
-
-    ``on_failure`` is called when a record fails, before the others have been reported.
-    """
-
-    __slots__ = (
-        "bytes", "delivery", "error", "failed", "on_failure", "records", "refused", "reports", "settle", "settled",
-    )  # fmt: skip
-
-    def __init__(
-        self,
-        settle: Callable[["DeliveryChunk"], None],
-        on_failure: Callable[["DeliveryChunk"], None],
-        delivery: Delivery,
-        records: int,
-        size: int,
-    ) -> None:
-        self.settle = settle
-        self.on_failure = on_failure
-        self.delivery = delivery
-        self.records = records
-        self.bytes = size
-        self.reports = 0
-        self.refused = 0
-        self.failed = 0
-        self.error: str | None = None
-        self.settled = False
-
-    @property
-    def complete(self) -> bool:
-        """Whether every record was acknowledged, has failed or was rejected."""
-        return self.reports + self.refused >= self.records
-
-    def reported(self, error: KafkaError | None, message: Message) -> None:
-        """Count one delivery report; called for every record."""
-        if error is not None:
-            self.failed += 1
-            self.error = self.error or _describe_failure(error, message)
-            self.on_failure(self)
-        elif not self.reports:
-            stamped_by, at = message.timestamp()
-            if stamped_by == TIMESTAMP_LOG_APPEND_TIME:
-                self.delivery.broker_ms = at
-        self.reports += 1
-        if self.reports + self.refused == self.records:
-            self.settle(self)
-
-    def refuse(self, records: int, error: str) -> None:
-        """Count records that the producer rejected; called at most once."""
-        self.error = self.error or error
-        self.refused = records
-        self.on_failure(self)
-        if self.complete:
-            self.settle(self)
+# How often the age of unacknowledged records is checked.
+CHECK_SECONDS = 0.25
 
 
 class Publisher:
     """Publishes columns of records: acks=all, idempotent, partitioned like Java (murmur2), with a limited number in flight.
 
-    Use it as an async context manager; leaving it waits for all records in flight. ``broken`` is set when nothing can be
-    published any more (`fatal`). ``max_in_flight`` limits the number of unacknowledged records, whose size is limited to
-    128 MiB. A record that is not acknowledged within ``timeout_seconds`` has failed. Records wait ``linger_ms`` for
-    others of their partition.
+    Use it as an async context manager; leaving it waits for all records in flight. Records are sent while the event loop runs.
+    ``broken`` is set when nothing can be published any more (`fatal`). ``max_in_flight`` limits the number of unacknowledged
+    records, whose size is limited to 128 MiB. A record that is not acknowledged within ``timeout_seconds`` has failed.
+    Small requests to a broker are at least ``linger_ms`` apart, so a record waits at most that long for others.
 
     ``gapless``: after a record has failed, no later one reaches the log. Everything that is still queued fails as well, and the
     publisher is `fatal`. This is for records whose order matters to their readers.
@@ -196,45 +56,29 @@ class Publisher:
         timeout_seconds: float = TIMEOUT_SECONDS,
         linger_ms: int = LINGER_MS,
     ) -> None:
+        self._kafka = kafka
         self._gapless = gapless
-        self._max_record_bytes = kafka.max_request_bytes - RECORD_OVERHEAD_BYTES
         self._timeout_seconds = timeout_seconds
+        self._linger_seconds = linger_ms / 1000
         self._max_in_flight = max_in_flight
-        self._chunk = max(1, min(CHUNK_RECORDS, max_in_flight // 4))
-        self._config = {
-            **librdkafka_producer_config(kafka),
-            "acks": "all",
-            "enable.idempotence": True,
-            # librdkafka warns that this option is experimental, even if it is false.
-            **({"enable.gapless.guarantee": True} if gapless else {}),
-            "partitioner": "murmur2_random",
-            "linger.ms": linger_ms,
-            # In spite of its gapless guarantee, librdkafka sends later records after one has expired. So none expires there
-            # (0): `_work` stops the producer instead.
-            "message.timeout.ms": 0 if gapless else int(1000 * timeout_seconds),
-            # After this time, a broker that hangs or is unreachable is abandoned for its successor; the default is 60 s.
-            "socket.timeout.ms": 10_000,
-            # Never reached: `publish` waits for capacity first, because a full queue would let later records overtake.
-            "queue.buffering.max.messages": 2 * max_in_flight + CHUNK_RECORDS,
-            "queue.buffering.max.kbytes": (4 * MAX_IN_FLIGHT_BYTES) >> 10,
-            "error_cb": self._on_error,
-        }
+        self._chunk = max(1, max_in_flight // 4)
+        self._brokers = Brokers(kafka)
+        self._identities = Identities(self._brokers)
         self._fatal: str | None = None
         self._records = 0
         self._bytes = 0
         self._pending: set[Delivery] = set()
         self._failures: list[Delivery] = []
+        self._next_check: asyncio.TimerHandle | None = None
 
-    async def __aenter__(self) -> "Publisher":
+    async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
         self._room = asyncio.Event()
         self.broken = asyncio.Event()
         self._admission = asyncio.Lock()
-        self._producer = Producer(self._config)
-        self._jobs: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._producer = BatchProducer(self._kafka, self._brokers, self._identities, self._linger_seconds, self._stop)
         self._unacknowledged = UnacknowledgedChunks(self._timeout_seconds)
-        self._thread = threading.Thread(target=self._work, name="fluvial-publisher", daemon=True)
-        self._thread.start()
+        self._is_closed = False
         return self
 
     async def __aexit__(
@@ -246,10 +90,7 @@ class Publisher:
             elif self._pending:
                 await asyncio.wait([d.future for d in self._pending], timeout=DRAIN_SECONDS)
         finally:
-            self._jobs.put(None)
-            await asyncio.to_thread(self._thread.join, 5)
-            for delivery in list(self._pending):
-                delivery.abandon("the publisher was closed")
+            await self._close()
 
     @property
     def fatal(self) -> str | None:
@@ -267,38 +108,24 @@ class Publisher:
         keys: Spans | None,
         values: Spans,
         *,
-        partition: int | None = None,
+        partition: int | I64 | None = None,
         timestamps: I64 | None = None,
+        headers: Mapping[str, Spans] | None = None,
     ) -> Delivery:
         """Pass n records to the producer, waiting only for capacity; records of one partition keep their order.
 
-        ``keys`` and ``values`` have n spans each (length −1 is null), ``timestamps`` n epoch milliseconds (then
-        sending takes several times as long).
+        ``keys`` and ``values`` have n spans each (length −1 is null), and must not change until they are acknowledged.
+        ``partition`` is one number or n, where −1 lets the key decide. ``timestamps`` has n epoch milliseconds, where 0 is
+        the current time. ``headers`` has n values for each name; a record has no header whose value is null.
 
         Raises:
             PublishError: the publisher is `fatal`, so nothing more can be published.
         """
-        n = len(values)
-        delivery = self._begin(topic, n)
-        for a in range(0, n, self._chunk):
-            rows = slice(a, min(a + self._chunk, n))
-            chunk_keys = None if keys is None else keys[rows]
-            chunk_values = values[rows]
-            chunk_timestamps = None if timestamps is None else timestamps[rows]
-            size = _size(chunk_values) + (0 if chunk_keys is None else _size(chunk_keys))
-            chunk = await self._admit(delivery, len(chunk_values), size)
-            self._submit(self._send, chunk, topic, chunk_keys, chunk_values, partition, chunk_timestamps)
-        return delivery
+        return await self._publish(topic, from_columns(keys, values, _now_ms(), partition, timestamps, headers))
 
     async def publish_records(self, topic: str, records: Sequence[ProducerRecord]) -> Delivery:
-        """Pass a few records with headers to the producer; otherwise like `publish`."""
-        delivery = self._begin(topic, len(records))
-        for a in range(0, len(records), self._chunk):
-            part = records[a : a + self._chunk]
-            size = sum(len(r.key or b"") + len(r.value or b"") for r in part)
-            chunk = await self._admit(delivery, len(part), size)
-            self._submit(self._send_records, chunk, topic, part)
-        return delivery
+        """Pass a few single records to the producer; otherwise like `publish`."""
+        return await self._publish(topic, from_records(records, _now_ms()))
 
     async def flush(self) -> None:
         """Wait until everything published so far is acknowledged.
@@ -353,174 +180,74 @@ class Publisher:
             # These records will never be sent: without this, `flush`, and with it the shutdown, would wait for them indefinitely.
             delivery.fail("publishing was cancelled")
             raise
-        return DeliveryChunk(self._settle_soon, self._on_failure, delivery, records, size)
+        return DeliveryChunk(self._settle, self._on_failure, delivery, records, size)
 
-    def _submit(self, send: Any, chunk: DeliveryChunk, *args: Any) -> None:
-        self._jobs.put(partial(self._guarded, send, chunk, *args))
+    async def _publish(self, topic: str, records: OutgoingRecords) -> Delivery:
+        delivery = self._begin(topic, len(records))
+        for first in range(0, len(records), self._chunk):
+            sizes = records.sizes[first : first + self._chunk]
+            chunk = await self._admit(delivery, len(sizes), int(sizes.sum()))
+            self._send(chunk, records, np.arange(first, first + len(sizes)))
+        return delivery
 
-    def _guarded(self, send: Any, chunk: DeliveryChunk, *args: Any) -> None:
-        if self._fatal is not None:
-            chunk.refuse(chunk.records, self._fatal)
+    def _send(self, chunk: DeliveryChunk, records: OutgoingRecords, rows: I64) -> None:
+        if self._fatal is not None or self._is_closed:
+            chunk.give_up(self._fatal or "the publisher was closed")
             return
         self._unacknowledged.add(chunk)
-        try:
-            refused = send(chunk.reported, *args)
-        except BaseException as e:  # noqa: BLE001 — the delivery must report any error
-            chunk.refuse(chunk.records, repr(e))
-        else:
-            if refused:
-                chunk.refuse(len(refused), str(refused[0]))
-
-    def _send(
-        self,
-        callback: DeliveryCallback,
-        topic: str,
-        keys: Spans | None,
-        values: Spans,
-        partition: int | None,
-        timestamps: I64 | None,
-    ) -> list[Any]:
-        texts = values.tolist()
-        names = [None] * len(texts) if keys is None else keys.tolist()
-        if timestamps is not None:
-            rows = zip(names, texts, timestamps.tolist(), strict=True)
-            return self._send_records(callback, topic, (ProducerRecord(k, v, (), partition, t) for k, v, t in rows))
-        if self._gapless and (largest := _largest(keys, values)) > self._max_record_bytes:
-            # librdkafka would drop only this record, and send the later ones.
-            return [f"a record of {largest} bytes is too large"] * len(texts)
-        # No Python code runs per record. `produce_batch` takes almost twice as long, because it needs a dict for each.
-        at = -1 if partition is None else partition
-        calls = map(self._producer.produce, repeat(topic), texts, names, repeat(at), repeat(callback))
-        refused: list[Any] = []
-        while True:
-            try:
-                deque(calls, maxlen=0)
-            except KafkaException as e:  # `calls` continues with the next record
-                refused.append(KafkaError(e.args[0].code()))
-            else:
-                return refused
-
-    def _send_records(self, callback: DeliveryCallback, topic: str, records: Iterable[ProducerRecord]) -> list[Any]:
-        refused: list[Any] = []
-        for r in records:
-            if refused and self._gapless:
-                refused.append(refused[0])
-                continue
-            try:
-                self._producer.produce(
-                    topic,
-                    value=r.value,
-                    key=r.key,
-                    partition=-1 if r.partition is None else r.partition,
-                    timestamp=r.timestamp or 0,
-                    headers=list(r.headers),
-                    on_delivery=callback,
-                )
-            except (KafkaException, BufferError, ValueError, TypeError) as e:
-                refused.append(e)
-        return refused
-
-    def _settle_soon(self, chunk: DeliveryChunk) -> None:
-        # After the event loop has been closed, the delivery is no longer awaited.
-        with contextlib.suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._settle, chunk)
+        if self._next_check is None:
+            self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)
+        if chunk.bytes > self._kafka.max_request_bytes:
+            sizes = records.sizes[rows]
+            rows = rows[sizes <= self._kafka.max_request_bytes]
+            if len(rows) < len(sizes):
+                chunk.fail(len(sizes) - len(rows), f"a record of {sizes.max()} bytes is too large")
+        if chunk.open:
+            self._producer.send(chunk, records, rows)
 
     def _settle(self, chunk: DeliveryChunk) -> None:
-        if chunk.settled:
-            return
-        failpoints.hit("publisher.before-delivery-report")
-        chunk.settled = True
         self._records -= chunk.records
         self._bytes -= chunk.bytes
-        chunk.delivery.settle(chunk.records, min(chunk.failed + chunk.refused, chunk.records), chunk.error)
+        chunk.delivery.settle(chunk.records, chunk.failed, chunk.error)
         self._room.set()
 
-    def _work(self) -> None:
-        # One thread sends and polls, because a second one that polls would constantly compete for the GIL.
-        purged = False
-        while True:
-            try:
-                job = self._jobs.get_nowait() if len(self._producer) else self._jobs.get()
-            except queue.Empty:
-                self._producer.poll(POLL_SECONDS)
-            else:
-                if job is None:
-                    break
-                job()
-                self._producer.poll(0)
-            overdue = self._unacknowledged.overdue()
-            if overdue is not None and self._gapless:
-                topic, limit = overdue.delivery.topic, self._timeout_seconds
-                self._stop(f"Kafka did not acknowledge records for {topic} within {limit:.0f} s")
-            if self._fatal is not None and not purged:
-                # In each partition, this drops the end of the queue: records on their way to the broker precede it.
-                self._unacknowledged.fail(self._fatal)
-                self._producer.purge()
-                purged = True
-        self._producer.purge()
-        self._producer.poll(0)
+    def _check_timeouts(self) -> None:
+        while (chunk := self._unacknowledged.overdue()) is not None:
+            why = f"Kafka did not acknowledge records for {chunk.delivery.topic} within {self._timeout_seconds:.0f} s"
+            if self._gapless:
+                self._stop(why)
+            chunk.give_up(why)
+        self._producer.drop_given_up()
+        self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts) if self._unacknowledged else None
 
     def _on_failure(self, chunk: DeliveryChunk) -> None:
-        if self._gapless and self._fatal is None:
+        if self._gapless and not self._is_closed:
             self._stop(f"a record for {chunk.delivery.topic} failed: {chunk.error}")
 
-    def _on_error(self, error: KafkaError) -> None:
-        if error.fatal():
-            self._stop(error.str())
-
     def _stop(self, why: str) -> None:
-        """Accept no more records, for the first reason given."""
+        """Send and accept no more records, for the first reason given."""
         if self._fatal is None:
             self._fatal = why
-            with contextlib.suppress(RuntimeError):  # the loop is closed already
-                self._loop.call_soon_threadsafe(self.broken.set)
+            self._producer.stop()
+            self._unacknowledged.give_up(why)
+            self.broken.set()
+
+    async def _close(self) -> None:
+        self._is_closed = True
+        self._producer.stop()
+        if self._next_check is not None:
+            self._next_check.cancel()
+        self._unacknowledged.give_up("the publisher was closed")
+        for delivery in list(self._pending):
+            delivery.abandon("the publisher was closed")
+        try:
+            await self._producer.close()
+        finally:
+            await self._brokers.close()
 
 
-def _size(spans: Spans) -> int:
-    return int(np.maximum(spans.length, 0).sum())
-
-
-def _largest(keys: Spans | None, values: Spans) -> int:
-    """Return the bytes of the largest record, key and value together."""
-    sizes = values.length.clip(0) if keys is None else values.length.clip(0) + keys.length.clip(0)
-    return int(sizes.max(initial=0))
-
-
-class UnacknowledgedChunks:
-    """Chunks that wait for their acknowledgement, the oldest first. Not thread-safe.
-
-    Time in which the process itself was suspended does not count, because nothing could be acknowledged then.
-    """
-
-    # A longer interval between two checks counts as a suspension.
-    STEP_SECONDS = 1.0
-
-    def __init__(self, timeout_seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
-        self._timeout_seconds = timeout_seconds
-        self._clock = clock
-        self._chunks: deque[tuple[float, DeliveryChunk]] = deque()
-        self._looked = clock()
-        self._now = 0.0
-
-    def add(self, chunk: DeliveryChunk) -> None:
-        """Add a chunk that is being sent."""
-        self._chunks.append((self._now, chunk))
-
-    def overdue(self) -> DeliveryChunk | None:
-        """Return the oldest chunk if it has waited longer than the timeout."""
-        looked = self._clock()
-        self._now += min(looked - self._looked, self.STEP_SECONDS)
-        self._looked = looked
-        while self._chunks and self._chunks[0][1].complete:
-            self._chunks.popleft()
-        if self._chunks and self._now - self._chunks[0][0] > self._timeout_seconds:
-            return self._chunks[0][1]
-        return None
-
-    def fail(self, why: str) -> None:
-        """Set the reason for chunks that are about to be reported as failed."""
-        for _, chunk in self._chunks:
-            chunk.error = chunk.error or why
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000
 
 
 async def publish_traced(

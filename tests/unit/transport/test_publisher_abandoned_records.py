@@ -18,8 +18,7 @@ pytestmark = pytest.mark.slow
 
 
 async def test_unsent_records_do_not_delay_the_shutdown() -> None:
-    publisher = Publisher(KafkaSettings(brokers="127.0.0.1:1"), max_in_flight=10)
-    publisher._config["message.timeout.ms"] = 3_000
+    publisher = Publisher(KafkaSettings(brokers="127.0.0.1:1"), max_in_flight=10, timeout_seconds=1)
     async with publisher:
         first = await publisher.publish("topic", None, spans_from_strings([b"x"] * 10))
         with pytest.raises(TimeoutError):
@@ -32,7 +31,7 @@ async def test_unsent_records_do_not_delay_the_shutdown() -> None:
 
 
 async def test_abandoned_records_do_not_delay_the_shutdown() -> None:
-    async with asyncio.timeout(60):  # librdkafka itself would retry for 120 s
+    async with asyncio.timeout(60):  # the publisher itself would retry for 120 s
         async with Publisher(KafkaSettings(brokers="127.0.0.1:1")) as publisher:
             sent = await publisher.publish("topic", None, spans_from_strings([b"x"]))
             await publisher.flush_or_abandon(0.05)
@@ -51,8 +50,7 @@ async def test_failed_worker_stops_while_brokers_are_unavailable() -> None:
 
 
 async def test_long_outage_keeps_no_failed_deliveries() -> None:
-    publisher = Publisher(KafkaSettings(brokers="127.0.0.1:1"))
-    publisher._config["message.timeout.ms"] = 300
+    publisher = Publisher(KafkaSettings(brokers="127.0.0.1:1"), timeout_seconds=0.2)
     async with publisher:
         for _ in range(3):
             with pytest.raises(PublishError):
@@ -75,8 +73,7 @@ async def test_failure_of_a_traced_batch_is_raised_only_once() -> None:
         def __exit__(self, *_: object) -> None:
             pass
 
-    publisher = Publisher(KafkaSettings(brokers="127.0.0.1:1"))
-    publisher._config["message.timeout.ms"] = 300
+    publisher = Publisher(KafkaSettings(brokers="127.0.0.1:1"), timeout_seconds=0.2)
     async with publisher:
         service = ingest_service(publisher, traces=FakeTraces())
         with pytest.raises(BatchRejectedError, match="not acknowledged"):

@@ -3,14 +3,14 @@
 import asyncio
 from collections.abc import Iterator
 from contextlib import suppress
-from types import SimpleNamespace
 
 import pytest
-from confluent_kafka import TIMESTAMP_NOT_AVAILABLE, Consumer, TopicPartition
+from confluent_kafka import Consumer, TopicPartition
 
 from fluvial.columns import spans_from_strings
 from fluvial.errors import PublishError
-from fluvial.transport.publisher import Delivery, DeliveryChunk, ProducerRecord, Publisher, UnacknowledgedChunks
+from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
+from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER
 from support.mock_kafka import MockKafka, mock_kafka
 
@@ -97,11 +97,11 @@ async def test_no_record_follows_one_that_is_too_large(kafka: MockKafka, with_he
 
 
 async def test_time_of_a_suspended_process_does_not_count() -> None:
-    clock = iter([0.0, 0.5, 600.0, 600.9, 601.4, 602.4, 602.5])
+    clock = iter([0.0, 0.0, 0.5, 600.0, 600.9, 601.4, 602.4, 602.5])
     waiting = UnacknowledgedChunks(3, lambda: next(clock))
     chunk = DeliveryChunk(lambda _: None, lambda _: None, Delivery(TOPIC, 1, asyncio.get_running_loop()), 1, 0)
     waiting.add(chunk)
     assert [waiting.overdue() for _ in range(4)] == [None] * 4
     assert waiting.overdue() is chunk
-    chunk.reported(None, SimpleNamespace(timestamp=lambda: (TIMESTAMP_NOT_AVAILABLE, -1)))
+    chunk.acknowledge(1)
     assert waiting.overdue() is None

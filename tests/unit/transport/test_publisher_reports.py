@@ -1,5 +1,6 @@
 """A delivery reports exactly the records that were not acknowledged, and waits for all others."""
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 
 import numpy as np
@@ -8,6 +9,8 @@ from confluent_kafka import KafkaError
 
 from fluvial.columns import spans_from_strings
 from fluvial.errors import PublishError
+from fluvial.transport import producer
+from fluvial.transport.messages import read_to_end
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.mock_kafka import MockKafka, mock_kafka
@@ -15,7 +18,7 @@ from support.mock_kafka import MockKafka, mock_kafka
 pytestmark = pytest.mark.slow
 
 TOPIC = "readings"
-PRODUCE = 0
+PRODUCE, INIT_PRODUCER_ID = 0, 22
 KEYS = spans_from_strings([f"sensor-{n}" for n in range(20)])
 TOO_LARGE = "x" * 9_000_000
 
@@ -46,11 +49,12 @@ async def test_a_delivery_waits_for_its_last_partition(kafka: MockKafka, publish
 
 
 async def test_a_failure_is_reported_although_later_records_succeed(kafka: MockKafka, publisher: Publisher) -> None:
-    await (await publisher.publish(TOPIC, KEYS, KEYS))
     kafka.take_away(TOPIC, 1)
     kafka.answer_with_errors(PRODUCE, KafkaError.TOPIC_AUTHORIZATION_FAILED)
     keys = KEYS.take(np.unique(partition_for(KEYS, 2), return_index=True)[1])
     delivery = await publisher.publish(TOPIC, keys, keys)
+    with pytest.raises(PublishError):  # it shares the batch
+        await (await publisher.publish(TOPIC, keys, keys, partition=0))
     kafka.give_back(TOPIC, 1)
     with pytest.raises(PublishError, match=r"1 of 2 records .* authorization failed"):
         await delivery
@@ -64,3 +68,68 @@ async def test_records_that_the_producer_rejects_are_reported(publisher: Publish
     ):
         with pytest.raises(PublishError, match=f"1 of {len(values)} records .* too large"):
             await delivery
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        KafkaError.NOT_LEADER_FOR_PARTITION,
+        KafkaError.NOT_ENOUGH_REPLICAS,
+        KafkaError.UNKNOWN_PRODUCER_ID,
+        KafkaError._TRANSPORT,
+    ],
+)
+async def test_temporary_errors_are_retried(kafka: MockKafka, publisher: Publisher, code: int) -> None:
+    kafka.answer_with_errors(INIT_PRODUCER_ID, KafkaError.COORDINATOR_LOAD_IN_PROGRESS)
+    kafka.answer_with_errors(PRODUCE, code, code)
+    await (await publisher.publish(TOPIC, KEYS, KEYS))
+    assert sorted(m.key() for m in read_to_end(kafka.settings, TOPIC, 2)) == sorted(KEYS.tolist())
+
+
+@pytest.mark.parametrize(
+    ("request_kind", "code", "reason"),
+    [
+        (PRODUCE, KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, "out of order"),
+        (INIT_PRODUCER_ID, KafkaError.CLUSTER_AUTHORIZATION_FAILED, "no producer id: .* authorization failed"),
+    ],
+)
+async def test_nothing_is_published_after_a_fatal_error(
+    kafka: MockKafka, publisher: Publisher, request_kind: int, code: int, reason: str
+) -> None:
+    kafka.answer_with_errors(request_kind, code)
+    with pytest.raises(PublishError, match=f"20 of 20 records .* {reason}"):
+        await (await publisher.publish(TOPIC, KEYS, KEYS))
+    assert publisher.broken.is_set()
+    with pytest.raises(PublishError, match=f"any more: .*{reason}"):
+        await publisher.publish(TOPIC, KEYS, KEYS)
+
+
+async def test_only_records_for_an_unknown_partition_fail(kafka: MockKafka, publisher: Publisher) -> None:
+    delivery = await publisher.publish(TOPIC, None, KEYS[:3], partition=np.array([0, 7, 0]))
+    later = await publisher.publish(TOPIC, None, KEYS[3:4], partition=0)
+    with pytest.raises(PublishError, match=r"1 of 3 records .* no partition 7"):
+        await delivery
+    await later
+    assert [m.value() for m in read_to_end(kafka.settings, TOPIC, 2)] == [b"sensor-0", b"sensor-2", b"sensor-3"]
+
+
+async def test_records_for_a_missing_topic_fail_before_their_timeout(
+    kafka: MockKafka, publisher: Publisher, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(producer, "MISSING_SECONDS", 0.1)
+    kafka.set_topic_error("missing", KafkaError.UNKNOWN_TOPIC_OR_PART)
+    kafka.set_topic_error("denied", KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    for topic, reason in (("missing", "Unknown topic"), ("denied", "authorization failed")):
+        with pytest.raises(PublishError, match=f"20 of 20 records for {topic} .* {reason}"):
+            await (await publisher.publish(topic, KEYS, KEYS))
+    await (await publisher.publish(TOPIC, KEYS, KEYS))
+
+
+async def test_only_small_requests_after_a_recent_one_linger(kafka: MockKafka) -> None:
+    async with asyncio.timeout(60), Publisher(kafka.settings, linger_ms=600_000) as publisher:
+        await (await publisher.publish(TOPIC, KEYS, KEYS))
+        small = await publisher.publish(TOPIC, KEYS, KEYS)
+        await asyncio.sleep(0.1)
+        assert not small.future.done()
+        await (await publisher.publish(TOPIC, None, spans_from_strings(["x" * producer.FULL_REQUEST_BYTES])))
+        await small

@@ -83,18 +83,13 @@ async def test_gateway_stops_promptly_while_kafka_is_unavailable(gateway: Runnin
         await eventually(lambda: gateway.publishers[0].in_flight == 1)
         gateway.asked.set()
         assert (await waiting).status_code == 503
-        async with asyncio.timeout(60):  # librdkafka itself would try for 120 s
+        async with asyncio.timeout(60):  # the publisher itself would try for 120 s
             await gateway.task
 
 
 async def test_gateway_ends_when_its_producer_has_failed(gateway: Running) -> None:
-    class Fatal:
-        """As librdkafka reports it."""
-
-        fatal, str = staticmethod(lambda: True), staticmethod(lambda: "out of order")
-
     async with client(gateway):
-        gateway.publishers[0]._config["error_cb"](Fatal())
+        gateway.publishers[0]._stop("out of order")
         with pytest.raises(service.GatewayError, match="for good: out of order"):
             async with asyncio.timeout(60):
                 await gateway.task

@@ -1,0 +1,152 @@
+"""What has become of published records: acknowledged, failed, or still waiting."""
+
+import asyncio
+import time
+from collections import deque
+from collections.abc import Callable, Generator
+from typing import Any
+
+from fluvial.errors import PublishError
+
+
+class Delivery:
+    """The outcome of one `Publisher.publish`; await it.
+
+    ``broker_ms`` is then the timestamp that the broker has set for one of the records (epoch ms); None if producers set them.
+
+    Raises:
+        PublishError: a record was not acknowledged; it may or may not be in the log.
+    """
+
+    def __init__(self, topic: str, records: int, loop: asyncio.AbstractEventLoop) -> None:
+        self.topic = topic
+        self.records = records
+        self.future: asyncio.Future[None] = loop.create_future()
+        self.awaited = False
+        self.failed = 0
+        self.broker_ms: int | None = None
+        self.first_error: str | None = None
+        self._open = records
+        if records == 0:
+            self.future.set_result(None)
+
+    def __await__(self) -> Generator[Any, None, None]:
+        self.awaited = True
+        return asyncio.shield(self.future).__await__()
+
+    def abandon(self, why: str) -> None:
+        """Report every unfinished record as not acknowledged."""
+        self.settle(self._open, self._open, why)
+
+    def fail(self, why: str) -> None:
+        """Report the delivery as failed at once, and ignore later reports. The error is only raised if it is awaited."""
+        self.awaited = True
+        self.abandon(why)
+        self.future.exception()
+
+    def settle(self, records: int, failed: int, error: str | None) -> None:
+        """Count ``records`` more as settled, ``failed`` of them unacknowledged. Call it only on the event loop."""
+        self._open -= records
+        self.failed += failed
+        self.first_error = self.first_error or error
+        if self._open <= 0 and not self.future.done():
+            if self.failed:
+                self.future.set_exception(
+                    PublishError(
+                        f"{self.failed} of {self.records} records for {self.topic} were not acknowledged: "
+                        f"{self.first_error}",
+                        hint="they may or may not be in the log; publish them again if duplicates are recognised",
+                    )
+                )
+            else:
+                self.future.set_result(None)
+
+
+class DeliveryChunk:
+    """The records of a delivery that were admitted together. ``settle`` is called when all of them have an outcome.
+
+    ``on_failure`` is called when some fail, before that.
+    """
+
+    __slots__ = ("bytes", "delivery", "error", "failed", "on_failure", "open", "records", "settle")
+
+    def __init__(
+        self,
+        settle: Callable[["DeliveryChunk"], None],
+        on_failure: Callable[["DeliveryChunk"], None],
+        delivery: Delivery,
+        records: int,
+        size: int,
+    ) -> None:
+        self.settle = settle
+        self.on_failure = on_failure
+        self.delivery = delivery
+        self.records = self.open = records
+        self.bytes = size
+        self.failed = 0
+        self.error: str | None = None
+
+    def acknowledge(self, records: int) -> None:
+        """Count records that are in the log. This has no effect after the chunk was given up."""
+        if self.open:
+            self.open -= records
+            if not self.open:
+                self.settle(self)
+
+    def fail(self, records: int, why: str) -> None:
+        """Count records that were not acknowledged. This has no effect after the chunk was given up."""
+        if self.open:
+            self.open -= records
+            self.failed += records
+            self.error = self.error or why
+            if not self.open:
+                self.settle(self)
+            self.on_failure(self)
+
+    def give_up(self, why: str) -> None:
+        """Count all records without an outcome as failed."""
+        self.fail(self.open, why)
+
+
+class UnacknowledgedChunks:
+    """Chunks that wait for their acknowledgement, the oldest first.
+
+    Time in which the process itself was suspended does not count, because nothing could be acknowledged then.
+    """
+
+    # A longer interval between two checks counts as a suspension.
+    STEP_SECONDS = 1.0
+
+    def __init__(self, timeout_seconds: float, clock: Callable[[], float] = time.monotonic) -> None:
+        self._timeout_seconds = timeout_seconds
+        self._clock = clock
+        self._chunks: deque[tuple[float, DeliveryChunk]] = deque()
+        self._checked_at = clock()
+        self._now = 0.0
+
+    def __bool__(self) -> bool:
+        return bool(self._chunks)
+
+    def add(self, chunk: DeliveryChunk) -> None:
+        """Add a chunk that is being sent."""
+        self._chunks.append((self._advance(), chunk))
+
+    def overdue(self) -> DeliveryChunk | None:
+        """Return the oldest chunk if it has waited longer than the timeout."""
+        now = self._advance()
+        while self._chunks and not self._chunks[0][1].open:
+            self._chunks.popleft()
+        if self._chunks and now - self._chunks[0][0] > self._timeout_seconds:
+            return self._chunks[0][1]
+        return None
+
+    def give_up(self, why: str) -> None:
+        """Report all waiting records as failed."""
+        while self._chunks:
+            self._chunks.popleft()[1].give_up(why)
+
+    def _advance(self) -> float:
+        checked_at = self._clock()
+        self._now += min(checked_at - self._checked_at, self.STEP_SECONDS)
+        self._checked_at = checked_at
+        return self._now
