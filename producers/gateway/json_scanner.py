@@ -69,7 +69,7 @@ def _object(data, at, names, name_start, name_length, types, cells, line, items)
     """Also skips the spaces after the object, and returns the new number of items."""
     separator, field = _OPEN_OBJECT, -1
     while data[at] == separator:
-        at, start, length = _text(data, _skip_spaces(data, at + 1))
+        at, start, length = scan_text(data, _skip_spaces(data, at + 1))
         if at == OTHER:
             break
         field = _find_field(data, start, length, names, name_start, name_length, field + 1)
@@ -82,7 +82,7 @@ def _object(data, at, names, name_start, name_length, types, cells, line, items)
             at, kind, items = _list(data, at, cells, items)
             length, number = items - start, 0
         else:
-            at, kind, start, length, number = _scalar(data, at)
+            at, kind, start, length, number = scan_scalar(data, at)
         if at == OTHER or kind & ~types[field]:
             break
         cells.start[field, line], cells.length[field, line], cells.longs[field, line] = start, length, number
@@ -115,7 +115,7 @@ def _list(data, at, cells, items):
     if data[first] == _CLOSE_LIST:
         return first + 1, kind, items
     while True:
-        at, item_kind, start, length, _ = _scalar(data, _skip_spaces(data, at + 1))
+        at, item_kind, start, length, _ = scan_scalar(data, _skip_spaces(data, at + 1))
         if at == OTHER or item_kind == NULL or items == len(cells.item_start):
             return OTHER, kind, items
         cells.item_start[items], cells.item_length[items] = start, length
@@ -127,10 +127,10 @@ def _list(data, at, cells, items):
 
 
 @inlined
-def _scalar(data, at):
+def scan_scalar(data, at):
     """Also returns the type, start and length of the value, and its number if it is `LONG`."""
     if data[at] == _QUOTE:
-        end, start, length = _text(data, at)
+        end, start, length = scan_text(data, at)
         return end, TEXT, start, length, 0
     if data[at] == _N and data[at + 1] == _U and data[at + 2] == _L and data[at + 3] == _L:
         return at + 4, NULL, 0, -1, 0
@@ -180,7 +180,7 @@ def _digits(data, at):
 
 
 @inlined
-def _text(data, at):
+def scan_text(data, at):
     """Also returns start and length of the text. Its characters are never longer than their escapes."""
     if data[at] != _QUOTE:
         return OTHER, 0, 0
