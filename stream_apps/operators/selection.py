@@ -63,7 +63,7 @@ def find_unusable(
     )
     selections = [rekey.selection for rekey in plan.rekeys]
     readers = [*plan.pipelines, *(p for p in selections if p is not None and p.explode is None)]
-    if len(readers) < len(plan.pipelines) + len(plan.rekeys):
+    if plan.join is not None or len(readers) < len(plan.pipelines) + len(plan.rekeys) + len(plan.joined_by):
         return errors
     reasons: dict[int, Rejection] | None = None
     for pipeline in reversed(readers):
