@@ -127,7 +127,7 @@ lock: ## update requirements.lock
 
 sbom: $(VENV)/.packages ## list the packages of the container image in build/sbom.json (CycloneDX)
 	@mkdir -p build
-	$(BIN)/uv pip compile --quiet --generate-hashes --no-header --no-annotate --python-version 3.12 --python-platform linux --constraints requirements.lock --excludes docker/omitted.txt --extra cloud --extra otel --output-file build/image.txt pyproject.toml
+	$(BIN)/uv pip compile --quiet --generate-hashes --no-header --no-annotate --python-version 3.12 --python-platform linux --constraints requirements.lock --excludes docker/omitted.txt --extra cloud --extra otel --extra protobuf --output-file build/image.txt pyproject.toml
 	$(BIN)/python deploy/sbom.py < build/image.txt > build/sbom.json
 
 proto: ## generate schemas/*_pb2*.py from the .proto files

@@ -8,7 +8,7 @@ RUN awk '/^uv==/ {found = 1} found {print} found && !/\\$/ {exit}' requirements.
     && uv venv /opt/fluvial
 COPY docker/omitted.txt docker/
 RUN uv pip install --python /opt/fluvial --no-cache --compile-bytecode --require-hashes --constraints requirements.lock \
-    --excludes docker/omitted.txt --extra cloud --extra otel -r pyproject.toml
+    --excludes docker/omitted.txt --extra cloud --extra otel --extra protobuf -r pyproject.toml
 COPY src src
 COPY schemas schemas
 COPY producers producers

@@ -8,6 +8,7 @@ import re
 import tomllib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from decimal import Decimal
 from functools import cached_property
 from importlib.resources import files
 from pathlib import Path
@@ -122,6 +123,18 @@ class PayloadMapping(BaseModel):
             events.append(event if unit is None else {**event, "unit": self._text(unit, levels, content)})
         return events
 
+    def find_measures(self, content: Any) -> list[tuple[str, float, str | None]]:
+        """Return metric, value and unit of each measure in a decoded payload that has ``values``.
+
+        Raises:
+            PayloadError: it is nested too deeply, or has too large a number.
+        """
+        measures = []
+        for path, value in self._measures(_at(content, self.values), self.values, ""):
+            unit = self.units.get(_last_name(path))
+            measures.append((path or self.default_metric, value, unit and self._text(unit, {}, content)))
+        return measures
+
     def _parsed(self, payload: bytes) -> Any:
         try:
             return json.loads(payload)
@@ -138,7 +151,7 @@ class PayloadMapping(BaseModel):
             raise PayloadError("nested too deep, or a name that is too long")
         if isinstance(value, str):
             value = self.texts.get(value)
-        if isinstance(value, int | float):
+        if isinstance(value, int | float | Decimal):
             try:
                 yield name, float(value)
             except OverflowError:

@@ -90,13 +90,50 @@ class Registry:
         with self._lock:
             if schema_id in self._known:
                 return self._known[schema_id]
+        definitions: dict[str, Any] = {}
+        schema = self._parsed(self._fetch(schema_id), f"schema id {schema_id}", definitions)
+        if definitions:
+            schema = _inlined(schema, "", definitions)
+        with self._lock:
+            self._known[schema_id] = schema
+        return schema
+
+    def protobuf_by_id(self, schema_id: int | UUID) -> tuple[str, dict[str, str]]:
+        """Return the text of a Protobuf schema, and those that it imports, directly or not, by file name.
+
+        Raises:
+            UnknownSchemaError, RegistryUnavailableError: see `by_id`.
+            SchemaError: the schema is not Protobuf.
+        """
+        schema, imports = self._fetch(schema_id), dict[str, str]()
+        if schema.schema_type != "PROTOBUF":
+            raise SchemaError(f"it is {schema.schema_type or 'AVRO'}, not Protobuf")
+        references = list(schema.references or ())
+        while references:
+            reference = references.pop()
+            if reference.name not in imports:
+                imported = self._referenced(reference, f"schema id {schema_id}")
+                imports[reference.name] = imported.schema_str
+                references += imported.references or ()
+        return schema.schema_str, imports
+
+    def schema_type(self, schema_id: int | UUID) -> str:
+        """Return AVRO, PROTOBUF or JSON.
+
+        Raises:
+            UnknownSchemaError, RegistryUnavailableError: see `by_id`.
+        """
+        return str(self._fetch(schema_id).schema_type or "AVRO")
+
+    def _fetch(self, schema_id: int | UUID) -> Schema:
+        with self._lock:
             requested_at = self._unknown.get(schema_id)
             if requested_at is not None and self._clock() - requested_at < self._unknown_seconds:
                 raise self._no_schema(schema_id)
         if isinstance(schema_id, int) and schema_id > _MAX_ID:
             raise self._no_schema(schema_id)
         try:
-            found = self._request(f"schema id {schema_id}", self._get, schema_id)
+            return self._request(f"schema id {schema_id}", self._get, schema_id)
         except SchemaRegistryError as e:
             # Registries that have no GUIDs respond with 404, too.
             if e.error_code != _SCHEMA_NOT_FOUND and (isinstance(schema_id, int) or e.http_status_code != 404):
@@ -106,13 +143,13 @@ class Registry:
                 self._unknown = {i: t for i, t in self._unknown.items() if self._clock() - t < self._unknown_seconds}
                 self._unknown[schema_id] = self._clock()
             raise self._no_schema(schema_id) from None
-        definitions: dict[str, Any] = {}
-        schema = self._parsed(found, f"schema id {schema_id}", definitions)
-        if definitions:
-            schema = _inlined(schema, "", definitions)
-        with self._lock:
-            self._known[schema_id] = schema
-        return schema
+
+    def _referenced(self, reference: Any, what: str) -> Schema:
+        description = f"{what}'s reference {reference.name}"
+        try:
+            return self._request(description, self._client.get_version, reference.subject, reference.version).schema
+        except SchemaRegistryError as e:
+            raise self._unavailable(description, e) from e
 
     def _get(self, schema_id: int | UUID) -> Schema:
         if isinstance(schema_id, int):
@@ -241,13 +278,8 @@ class Registry:
         for reference in found.references or ():
             if reference.name in definitions:
                 continue
-            wanted = f"{what}'s reference {reference.name}"
-            try:
-                version = self._request(wanted, self._client.get_version, reference.subject, reference.version)
-            except SchemaRegistryError as e:
-                raise self._unavailable(wanted, e) from e
             definitions[reference.name] = None
-            definitions[reference.name] = self._parsed(version.schema, reference.name, definitions)
+            definitions[reference.name] = self._parsed(self._referenced(reference, what), reference.name, definitions)
         try:
             return json.loads(found.schema_str)
         except (ValueError, RecursionError) as e:

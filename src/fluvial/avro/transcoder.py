@@ -55,7 +55,7 @@ class Transcoder:
         self._schemas = schemas
         self._lock = Lock()
         self._writers: dict[int, Any] = {}
-        self._skips: dict[int, DecodeProgram] = {}
+        self._checks: dict[int, StructureCheck] = {}
 
     def transcode(self, value: Spans, ids: I64) -> tuple[Spans, list[RowError]]:
         """Return the rows' data (length −1 where there is none) and the errors of bad rows. ``ids`` are their schemas.
@@ -86,7 +86,8 @@ class Transcoder:
         if length > MAX_DATUM_BYTES:
             raise _BadRowError("TooLong", f"the datum has {length:,} bytes; the limit is {MAX_DATUM_BYTES:,}")
         datum = value.buffer[start : start + length]
-        self._check(schema_id, datum)
+        if errors := self._checks[schema_id].find_errors(Spans(datum, np.zeros(1, np.int64), np.array([length]))):
+            raise _BadRowError(*errors[0])
         try:
             event = fastavro.schemaless_reader(io.BytesIO(datum.tobytes()), self._writers[schema_id], self._reader)
             out = io.BytesIO()
@@ -102,24 +103,35 @@ class Transcoder:
             return
         try:
             schema = writer_schema(self._schemas.by_id(schema_id))
-            program = DecodeProgram(ColumnLayout(()))
-            program.add_skip(parse_type(schema))
+            check = StructureCheck(schema)
         except UnknownSchemaError as e:
             raise _BadRowError("UnknownSchema", str(e)) from None
         except SchemaError as e:
             raise _BadRowError("UnsupportedSchema", f"schema id {self._schemas.original_id(schema_id)}: {e}") from None
         with self._lock:
-            self._skips[schema_id] = program
+            self._checks[schema_id] = check
             self._writers[schema_id] = _parse_for_fastavro(schema)
 
-    def _check(self, schema_id: int, datum: np.ndarray[Any, Any]) -> None:
-        first, length = np.zeros(1, np.int64), np.array([len(datum)], np.int64)
-        code = np.array(self._skips[schema_id].code, np.int64)
-        out = kernel.new_columns(1, longs=0, doubles=0, spans=0, strings=0, double_lists=0, room=0)
+
+class StructureCheck:
+    """Finds the data of one writer schema that fastavro must not get.
+
+    Raises:
+        SchemaError: the schema is invalid, recursive or too large.
+    """
+
+    def __init__(self, schema: Any) -> None:
+        program = DecodeProgram(ColumnLayout(()))
+        program.add_skip(parse_type(schema))
+        self._code = np.array(program.code, np.int64)
+
+    def find_errors(self, data: Spans) -> dict[int, tuple[str, str]]:
+        """Return the type and message of each error, by row. The data have no frames."""
+        entry = np.zeros(len(data), np.int64)
+        out = kernel.new_columns(len(data), longs=0, doubles=0, spans=0, strings=0, double_lists=0, room=0)
         loops = np.empty((2, kernel.MAX_LOOPS), np.int64)
-        kernel.decode(datum, first, length, first, code, first[:0], 0, loops, 0, out)
-        if out.error[0]:
-            raise _BadRowError(*describe_error(int(out.error[0]), ""))
+        kernel.decode(data.buffer, data.start, data.length, entry, self._code, entry[:0], 0, loops, 0, out)
+        return {row: describe_error(int(out.error[row]), "") for row in np.flatnonzero(out.error).tolist()}
 
 
 def _plain(column: ColumnSpec, value: Any) -> Any:

@@ -90,6 +90,9 @@ class External:
         self._check_paths()
         if twice := sorted(self.fields.keys() & self.constants.keys()):
             self._refuse(f"{twice[0]} is in fields and in constants", "remove one")
+        for name in (METRIC, VALUE) if self.values is not None else ():
+            if name in self.constants or f"${name}" not in self.fields.get(name, f"${name}"):
+                self._refuse(f"values= sets {name}", f'remove {name}, or use "{{${name}}}" in it')
         if self.values is None and (self.units or self.texts or self.ignore):
             self._refuse("units, texts and ignore apply to measures", 'name these with values=, or values="" for all')
 

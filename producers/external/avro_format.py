@@ -1,0 +1,68 @@
+"""Avro values in Confluent's framing, with writer schemas of any structure."""
+
+import io
+from typing import Any
+
+import fastavro
+import numpy as np
+
+from fluvial.avro.decode_kernel import FRAME, NO_VALUE
+from fluvial.avro.header_ids import WriterSchemas
+from fluvial.avro.schema import SchemaSource, UnknownSchemaError, writer_schema
+from fluvial.avro.transcoder import StructureCheck
+from fluvial.errors import SchemaError
+from fluvial.producers.external.cells import DECODE
+from fluvial.records import RecordColumns, RowError, Spans
+
+
+class AvroFormat:
+    """A `RecordFormat` that decodes each record with its writer's schema. Logical types become Python's."""
+
+    def __init__(self, schemas: SchemaSource) -> None:
+        self._schemas = WriterSchemas(schemas)
+        self._writers: dict[int, tuple[StructureCheck, Any]] = {}
+
+    def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
+        """Return a dict for each record, and the errors.
+
+        Raises:
+            RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
+        """
+        values, ids, errors = self._schemas.framed(records, DECODE)
+        documents: list[Any] = [None] * len(values)
+        for schema_id in np.unique(ids[ids != NO_VALUE]).tolist():
+            rows = np.flatnonzero(ids == schema_id)
+            data = Spans(values.buffer, values.start[rows] + FRAME, values.length[rows] - FRAME)
+            for row, result in zip(rows.tolist(), self._read_all(schema_id, data), strict=True):
+                if isinstance(result, dict):
+                    documents[row] = result
+                else:
+                    errors.append(RowError(row, DECODE, *result))
+        return documents, errors
+
+    def _read_all(self, schema_id: int, data: Spans) -> list[dict[str, Any] | tuple[str, str]]:
+        """Return each datum, or the type and message of its error."""
+        if schema_id < 0:
+            return [("NotFramed", "the value does not begin with a 0 byte and a schema id")] * len(data)
+        try:
+            check, schema = self._load_writer(schema_id)
+        except UnknownSchemaError as e:
+            return [("UnknownSchema", str(e))] * len(data)
+        except SchemaError as e:
+            return [("UnsupportedSchema", f"schema id {self._schemas.original_id(schema_id)}: {e}")] * len(data)
+        faults = check.find_errors(data)
+        return [faults.get(i) or _read(datum or b"", schema) for i, datum in enumerate(data.tolist())]
+
+    def _load_writer(self, schema_id: int) -> tuple[StructureCheck, Any]:
+        if schema_id not in self._writers:
+            schema = writer_schema(self._schemas.by_id(schema_id))
+            self._writers[schema_id] = StructureCheck(schema), fastavro.parse_schema(schema)
+        return self._writers[schema_id]
+
+
+def _read(datum: bytes, schema: Any) -> dict[str, Any] | tuple[str, str]:
+    try:
+        document = fastavro.schemaless_reader(io.BytesIO(datum), schema, None, handle_unicode_errors="surrogateescape")
+    except Exception as e:  # noqa: BLE001 — fastavro passes on any exception
+        return "BadValue", f"{type(e).__name__}: {e}"
+    return document if isinstance(document, dict) else ("NotARecord", "the value is not a record")

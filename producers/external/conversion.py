@@ -1,0 +1,212 @@
+"""From the records of an external topic to encoded events and dead letters. A record's result depends on that record only."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+
+from fluvial.avro.encoder import Encoder
+from fluvial.avro.registry import Registry
+from fluvial.columns import repeat_text
+from fluvial.declare.external import METRIC, UNIT, VALUE, Format
+from fluvial.declare.graph import Catalog
+from fluvial.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.engine.keys import as_key_text
+from fluvial.producers.convert.hashtags import with_normal_hashtags
+from fluvial.producers.convert.mapping import PayloadError, PayloadMapping
+from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
+from fluvial.producers.external.avro_format import AvroFormat
+from fluvial.producers.external.cells import RecordFormat, cells_of_documents, find_value
+from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALIDATE, Documents, FieldMapping
+from fluvial.producers.external.json_format import JsonFormat, JsonScanner
+from fluvial.producers.files.record_paths import explode
+from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
+from fluvial.records import I64, Column, Longs, RecordColumns, RowError, Spans, is_null, take
+from fluvial.settings import Settings
+from fluvial.transport.dead_letters import DeadLetter, dead_letters
+
+NOT_KEPT = " (the record is not kept here, because its topic has private fields)"
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedEvents:
+    """n events in the order of their records: the ``offset`` of that record, and their ``time`` in epoch ms."""
+
+    offset: I64
+    time: I64
+    keys: Spans
+    values: Spans
+
+    def __len__(self) -> int:
+        return len(self.offset)
+
+    def __getitem__(self, rows: slice) -> "EncodedEvents":
+        return EncodedEvents(self.offset[rows], self.time[rows], self.keys[rows], self.values[rows])
+
+
+@dataclass(frozen=True, slots=True)
+class Conversion:
+    """What became of some records. Each has events, or an error and a dead letter, or is skipped.
+
+    ``filled`` are the fields that are not null in some event.
+    """
+
+    events: EncodedEvents
+    errors: Sequence[RowError]
+    letters: Sequence[DeadLetter]
+    skipped: int
+    filled: frozenset[str]
+
+
+class Converter:
+    """Converts the records of one external topic.
+
+    Raises:
+        PipelineError: the declaration cannot work.
+    """
+
+    def __init__(
+        self,
+        topic: Topic,
+        schema: Mapping[str, Any],
+        record_format: RecordFormat,
+        schema_id: int,
+        privacy: PrivacyRules = NO_PRIVACY_RULES,
+    ) -> None:
+        """``schema`` and ``schema_id`` are those of the events."""
+        assert topic.source is not None
+        self.topic, self.source = topic, topic.source
+        self.unread = privacy.dropped
+        self.mapping = FieldMapping(topic, schema, self.unread)
+        self._format = record_format
+        self._encoder = Encoder(schema, schema_id)
+        self._privacy = privacy
+        self._measures = self._measure_mapping()
+        is_one_event = self.source.explode is None and self.source.values is None
+        self._scanner = JsonScanner(self.mapping.paths) if self.source.format == "json" and is_one_event else None
+
+    def convert(self, records: RecordColumns) -> Conversion:
+        """Convert records. If one of a record's events is invalid, it has none.
+
+        Raises:
+            RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
+        """
+        documents, errors = self._decode(records)
+        is_usable = records.value.length >= 0
+        is_usable[[error.row for error in errors]] = False
+        is_selected = is_usable[documents.row] & self.mapping.select(documents)
+        columns, field_errors = self.mapping.convert(documents, is_selected)
+        columns = self._privacy.apply(with_normal_hashtags(columns), self.mapping.fields)
+        all_keys = as_key_text(columns[self.topic.key]) if self.topic.key else repeat_text(None, len(documents.row))
+        is_usable[[error.row for error in field_errors]] = False
+        chosen = np.flatnonzero(is_selected & is_usable[documents.row])
+        if len(chosen) < len(documents.row):
+            columns = {name: take(column, chosen) for name, column in columns.items()}
+        values, rows = self._encoder.encode(columns), documents.row[chosen]
+        too_large = np.unique(rows[values.length > MAX_EVENT_BYTES])
+        message = f"its event has more than {MAX_EVENT_BYTES:,} bytes"
+        errors += [*field_errors, *(RowError(row, VALIDATE, "TooLarge", message) for row in too_large.tolist())]
+        errors.sort(key=lambda error: error.row)
+        fits = ~np.isin(rows, too_large)
+        times = columns[self.topic.event_time]
+        assert isinstance(times, Longs)
+        rows = rows[fits]
+        events = EncodedEvents(records.offset[rows], times.values[fits], all_keys.take(chosen[fits]), values.take(fits))
+        skipped = len(records) - len(errors) - int(np.count_nonzero(np.diff(rows, prepend=-1)))
+        letters = self._dead_letters(documents, errors, all_keys)
+        return Conversion(events, errors, letters, skipped, _filled_fields(columns))
+
+    def _decode(self, records: RecordColumns) -> tuple[Documents, list[RowError]]:
+        if self._scanner is not None:
+            cells, errors = self._scanner.scan(records)
+            return Documents(records, np.arange(len(records)), cells), errors
+        decoded, errors = self._format.decode(records)
+        documents, rows = [], []
+        for row, record in enumerate(decoded):
+            try:
+                parts = [] if record is None else list(self._split(record))
+            except PayloadError as e:
+                errors.append(RowError(row, VALIDATE, INVALID_FIELD, str(e)))
+            else:
+                documents += parts
+                rows += [row] * len(parts)
+        return Documents(records, np.array(rows, np.int64), cells_of_documents(documents, self.mapping.paths)), errors
+
+    def _split(self, record: dict[str, Any]) -> Iterator[dict[str, Any]]:
+        """Yield a document for each event of a record."""
+        for item in self._items(record):
+            # Without its measures, an item lacks a metric. That is reported unless ``where`` drops it.
+            if self._measures is None or (self._measures.values and find_value(item, self._measures.values) is None):
+                yield item
+                continue
+            for metric, value, unit in self._measures.find_measures(item):
+                yield {**item, MEASURE_PATHS[METRIC]: metric, MEASURE_PATHS[VALUE]: value, MEASURE_PATHS[UNIT]: unit}
+
+    def _items(self, record: dict[str, Any]) -> list[dict[str, Any]]:
+        if (path := self.source.explode) is None:
+            return [record]
+        items = find_value(record, path)
+        # A record without the list is one event, so that its missing fields are reported.
+        return [record] if not isinstance(items, list) else explode(record, [path]) if items else []
+
+    def _measure_mapping(self) -> PayloadMapping | None:
+        source = self.source
+        if source.values is None:
+            return None
+        # What another field reads is no measure.
+        others = [path for path in self.mapping.paths if path not in MEASURE_PATHS.values()]
+        return PayloadMapping(
+            values=source.values,
+            fields={path: f"{{{path}}}" for path in others},
+            units=source.units,
+            texts=source.texts,
+            ignore=frozenset(source.ignore),
+        )
+
+    def _dead_letters(self, documents: Documents, errors: list[RowError], keys: Spans) -> list[DeadLetter]:
+        records = replace(documents.records, topic=self.topic.name + SOURCE_SUFFIX)
+        if self._privacy.changes:
+            errors = [replace(error, message=error.message + NOT_KEPT) for error in errors]
+        letters = dead_letters(records, errors)
+        for i, error in enumerate(errors):
+            hidden: dict[str, Any] = {"payload": None, "key": None, "headers": []} if self._privacy.changes else {}
+            # `fluvial erase` finds a dead letter by the record key that its event would have had.
+            first = int(np.searchsorted(documents.row, error.row))
+            has_key = (
+                first < len(keys) and documents.row[first] == error.row and 0 < keys.length[first] <= MAX_KEY_BYTES
+            )
+            letters[i] = DeadLetter(keys.bytes_at(first) if has_key else None, letters[i].fields | hidden)
+        return letters
+
+
+def _filled_fields(columns: Mapping[str, Column]) -> frozenset[str]:
+    return frozenset(name for name, column in columns.items() if not is_null(column).all())
+
+
+def record_format(name: Format, registry: Registry) -> RecordFormat:
+    """Return the decoder of a format.
+
+    Raises:
+        SettingsError: a package is missing.
+    """
+    if name == "protobuf":
+        from fluvial.producers.external.protobuf_format import ProtobufFormat  # slow to import
+
+        return ProtobufFormat(registry.protobuf_by_id)
+    return AvroFormat(registry) if name == "avro" else JsonFormat()
+
+
+def new_converter(settings: Settings, catalog: Catalog, registry: Registry, topic: Topic) -> Converter:
+    """Return the converter of a planned topic that has a source.
+
+    Raises:
+        PipelineError, SettingsError: the declaration or the private fields cannot work.
+        SchemaError: the topic's schema is not registered, because `fluvial init` was not run.
+    """
+    assert topic.source is not None
+    schema, gateway = catalog.schema_of(topic.name), settings.gateway
+    check_private_fields(gateway, catalog)
+    privacy = topic_privacy_rules(gateway, topic.name, schema, gateway.pseudonyms)
+    schema_id = registry.schema_id(f"{topic.name}-value", schema)
+    return Converter(topic, schema, record_format(topic.source.format, registry), schema_id, privacy)

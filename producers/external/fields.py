@@ -1,0 +1,211 @@
+"""Where each field of an event is in an external record, and its conversion to a column. Pure."""
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.arrow import UTC_MS, spans_to_binary
+from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
+from fluvial.declare.topics import Topic
+from fluvial.errors import PipelineError
+from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
+from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
+from fluvial.producers.convert.values import convert_column, mask_of
+from fluvial.producers.event_topics import EventField, event_fields
+from fluvial.producers.external.cells import Cells, cell_text
+from fluvial.producers.external.json_scanner import LIST, NESTED_LIST, OBJECT
+from fluvial.producers.files.rejections import InvalidRows, quoted
+from fluvial.producers.gateway.validation import MAX_KEY_BYTES
+from fluvial.records import I64, Column, Mask, RecordColumns, RowError, Spans, is_null
+from fluvial.transport.record_batches import header_values
+
+VALIDATE = "validate"
+MISSING_FIELD, INVALID_FIELD = "MissingField", "InvalidField"
+# With ``values``, each measure is a document of its own, which has it under these names.
+MEASURE_PATHS = {METRIC: "$metric", VALUE: "$value", UNIT: "$unit"}
+
+
+@dataclass(frozen=True, slots=True)
+class Documents:
+    """n documents, each of which may become an event: the ``cells`` of their paths, and the ``row`` of their ``records``."""
+
+    records: RecordColumns
+    row: I64
+    cells: Cells
+
+
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """``parts`` are texts and paths, as in `template_parts`; without any, the field has its default."""
+
+    field: EventField
+    parts: tuple[str, ...]
+    label: str
+
+    @property
+    def only_path(self) -> str | None:
+        return self.parts[1] if len(self.parts) == 3 and not self.parts[0] + self.parts[2] else None
+
+
+class FieldMapping:
+    """The mapping of one topic.
+
+    Attributes:
+        fields: those of its event.
+        paths: what it reads from the values of records, in the order of `Cells`.
+
+    Raises:
+        PipelineError: the declaration cannot work.
+    """
+
+    def __init__(self, topic: Topic, schema: Mapping[str, Any], unread: Collection[str] = ()) -> None:
+        """``unread`` are fields that get their default."""
+        assert topic.source is not None
+        self._topic, self._external = topic, topic.source
+        self.fields = event_fields(schema)
+        self._rules = self._time_rules()
+        self._sources = [self._find_source(field, unread) for field in self.fields]
+        paths = [*(path for source in self._sources for path in source.parts[1::2]), *self._external.where]
+        self.paths = tuple(dict.fromkeys(path for path in paths if not _is_metadata(path)))
+        self._accepted = {
+            path: pa.array(
+                [cell_text(one) for one in (given if isinstance(given, list | tuple) else [given])], pa.binary()
+            )
+            for path, given in self._external.where.items()
+        }
+        for source in self._sources:
+            if source.field.name in self._external.constants and source.parts:
+                self._check_constant(source)
+
+    def select(self, documents: Documents) -> Mask:
+        """Return which documents pass ``where``."""
+        is_selected = np.ones(len(documents.row), np.bool_)
+        for path, accepted in self._accepted.items():
+            is_selected &= mask_of(pc.is_in(self._texts(documents, path), accepted))
+        return is_selected
+
+    def convert(self, documents: Documents, is_selected: Mask) -> tuple[dict[str, Column], list[RowError]]:
+        """Return a row for each document, and the first error of each record that has an invalid selected document."""
+        columns: dict[str, Column] = {}
+        errors: dict[int, RowError] = {}
+        for source in self._sources:
+            invalid = InvalidRows(len(documents.row))
+            cells = self._read(documents, source, invalid)
+            columns[source.field.name] = self._convert_cells(cells, source.field, invalid)
+            for document in np.flatnonzero(~invalid.good & is_selected).tolist():
+                if (row := int(documents.row[document])) not in errors:
+                    errors[row] = _describe_error(row, source, invalid.reason(document), cells[document].as_py())
+        return columns, list(errors.values())
+
+    def describe(self, name: str) -> str:
+        """Return the name of a field, with its path if that differs."""
+        return next(source.label for source in self._sources if source.field.name == name)
+
+    def _time_rules(self) -> TimeRules:
+        external = self._external
+        try:
+            zone = None if external.time_zone is None else parse_zone(external.time_zone)
+            return TimeRules(zone, external.time_unit, check_format(external.time_format or AUTO))
+        except (ValueError, TimePatternError) as e:
+            raise self._refusal(str(e), "correct time_zone or time_format") from None
+
+    def _find_source(self, field: EventField, unread: Collection[str]) -> _Source:
+        external, name = self._external, field.name
+        if field.kind == "unsupported":
+            hint = "use strings, enums, numbers, booleans, timestamps, and arrays of strings or doubles"
+            raise self._refusal(f"field {name} has a type that cannot be converted", hint)
+        if name == self._topic.event_time:  # it may be declared as a plain long
+            field = replace(field, kind="time", per_second=1_000)
+        if name in unread:
+            return _Source(field, (), name)
+        if name in external.constants:
+            return _Source(field, (cell_text(external.constants[name]).decode(),), name)
+        if name in external.fields:
+            text = external.fields[name]
+            return _Source(field, tuple(template_parts(text)), name if text == name else f"{name} ({text})")
+        if external.values is not None and name in MEASURE_PATHS and (name != UNIT or external.units):
+            return _Source(field, ("", MEASURE_PATHS[name], ""), f"{name} (in {external.values or 'the record'})")
+        return _Source(field, ("", name, ""), name)
+
+    def _check_constant(self, source: _Source) -> None:
+        invalid = InvalidRows(1)
+        self._convert_cells(pa.array(source.parts, pa.binary()), source.field, invalid)
+        if not invalid.good[0]:
+            raise self._refusal(f"the constant {invalid.reason(0)}", "give a value of the field's type")
+
+    def _refusal(self, problem: str, hint: str) -> PipelineError:
+        return PipelineError(f"the source of topic {self._topic.name}: {problem}", hint=hint)
+
+    def _read(self, documents: Documents, source: _Source, invalid: InvalidRows) -> pa.Array:
+        """Return the cells of a field, and mark those of the wrong shape."""
+        n, field, only_path = len(documents.row), source.field, source.only_path
+        if not source.parts:
+            return pa.nulls(n, pa.binary())
+        takes_list = field.kind in ("texts", "numbers") and only_path in self.paths
+        for path in source.parts[1::2]:
+            if path in self.paths:
+                shape = documents.cells.shape[self.paths.index(path)]
+                invalid.mark(shape == OBJECT, "an object; name one of its values")
+                invalid.mark(shape == NESTED_LIST, "a list of objects or lists")
+                if not takes_list:
+                    invalid.mark(shape == LIST, f"a list; {path}.0 is its first item")
+        if takes_list:
+            lists = documents.cells.lists(self.paths.index(only_path))
+            return pa.LargeListArray.from_arrays(pa.array(lists.offsets), spans_to_binary(lists.items))
+        if only_path == TIMESTAMP and field.kind == "time":
+            return _timestamps(documents).cast(UTC_MS)
+        if only_path is not None:
+            return self._texts(documents, only_path)
+        parts = [
+            self._texts(documents, part) if i % 2 else pa.repeat(pa.scalar(part.encode()), n)
+            for i, part in enumerate(source.parts)
+        ]
+        return pc.binary_join_element_wise(*parts, pa.scalar(b""))
+
+    def _texts(self, documents: Documents, path: str) -> pa.Array:
+        records, row = documents.records, documents.row
+        if path in self.paths:
+            return spans_to_binary(documents.cells.scalars(self.paths.index(path)))
+        if path == KEY:
+            return spans_to_binary(records.key.take(row))
+        if path.startswith(HEADERS):
+            values = header_values(records, path.removeprefix(HEADERS))
+            return pa.nulls(len(row), pa.binary()) if values is None else spans_to_binary(values.take(row))
+        if path == TIMESTAMP:
+            numbers = _timestamps(documents)
+        else:
+            numbers = pa.array(records.offset[row] if path == OFFSET else np.full(len(row), records.partition))
+        return numbers.cast(pa.string()).cast(pa.binary())
+
+    def _convert_cells(self, cells: pa.Array, field: EventField, invalid: InvalidRows) -> Column:
+        column = convert_column(cells, field, self._rules, self._external.nulls, invalid, field.name)
+        if field.name in (self._topic.key, self._topic.event_time):
+            invalid.mark(is_null(column), f"{field.name}: missing")
+        if field.name == self._topic.key and isinstance(column, Spans):
+            invalid.mark(column.length == 0, f"{field.name}: empty")
+            invalid.mark(column.length > MAX_KEY_BYTES, f"{field.name}: more than {MAX_KEY_BYTES:,} bytes")
+        return column
+
+
+def _is_metadata(path: str) -> bool:
+    return path in (KEY, TIMESTAMP, PARTITION, OFFSET) or path.startswith(HEADERS)
+
+
+def _timestamps(documents: Documents) -> pa.Array:
+    """Return the timestamps of the records; Kafka has −1 for none."""
+    timestamps = documents.records.timestamp[documents.row]
+    return pa.array(timestamps, mask=timestamps < 0)
+
+
+def _describe_error(row: int, source: _Source, reason: str, cell: object) -> RowError:
+    reason = reason.removeprefix(f"{source.field.name}: ").replace(NO_ZONE, "a time without a zone (set time_zone)")
+    if reason == "missing":
+        return RowError(row, VALIDATE, MISSING_FIELD, f"field {source.label} is missing or null")
+    # Texts may be long or private, and their reasons need no example.
+    if isinstance(cell, bytes) and '"' not in reason and (source.field.kind != "text" or source.field.symbols):
+        reason += f": {quoted(cell.decode(errors='replace'))}"
+    return RowError(row, VALIDATE, INVALID_FIELD, f"field {source.label}: {reason}")

@@ -1,0 +1,111 @@
+"""JSON values, plain or in Confluent's framing. Their schema id is ignored: JSON describes itself."""
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+import numpy as np
+
+from fluvial.avro.decode_kernel import FRAME
+from fluvial.columns import spans_from_strings
+from fluvial.producers.external.cells import DECODE, Cells, WrittenNumber, cells_of_documents
+from fluvial.producers.external.json_scanner import MAX_DEPTH, NO_PATH, PathTree, ScanMemory, ScanOutput, scan_records
+from fluvial.records import RecordColumns, RowError, Spans
+
+NOT_JSON = "NotJson"
+# Python's producers write NaN and Infinity, which JSON lacks. They only matter in a field that is read.
+_DECODER = json.JSONDecoder(parse_float=WrittenNumber, parse_constant=WrittenNumber, strict=False)
+
+
+class JsonFormat:
+    """A `RecordFormat` that uses Python's parser."""
+
+    def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
+        """Return a dict for each record, and the errors."""
+        return _parse_all(_without_frames(records.value))
+
+
+class JsonScanner:
+    """Finds the values at some paths without a Python object per record. Thread-safe."""
+
+    def __init__(self, paths: Sequence[str]) -> None:
+        self._paths = paths
+        self._tree = _build_tree(paths)
+
+    def scan(self, records: RecordColumns) -> tuple[Cells, list[RowError]]:
+        """Return what `JsonFormat` and `cells_of_documents` do."""
+        values = _without_frames(records.value)
+        data = np.append(values.buffer, np.uint8(0))
+        data[(values.start + values.length)[values.length >= 0]] = 0
+        size = len(self._paths), len(values)
+        # An item and the separator after it have two bytes or more. The unused part of these arrays takes no memory.
+        item_start, item_length = np.empty(len(data) // 2, np.int64), np.empty(len(data) // 2, np.int64)
+        out = ScanOutput(
+            shape=np.zeros(size, np.uint8),
+            first=np.zeros(size, np.int64),
+            count=np.zeros(size, np.int64),
+            item_start=item_start,
+            item_length=item_length,
+            is_unusual=np.zeros(len(values), np.bool_),
+        )
+        node, bracket, members = np.zeros((3, MAX_DEPTH), np.int64)
+        memory = ScanMemory(node, bracket, members, np.full(len(self._tree.path), -1, np.int64))
+        items = scan_records(data, values.start, values.length, self._tree, memory, out)
+        cells = Cells(out.shape, out.first, out.count, Spans(data, item_start[:items], item_length[:items]))
+        unusual = np.flatnonzero(out.is_unusual)
+        if not len(unusual):
+            return cells, []
+        documents, errors = _parse_all(values.take(unusual))
+        errors = [replace(error, row=int(unusual[error.row])) for error in errors]
+        return cells.with_rows(unusual, cells_of_documents(documents, self._paths)), errors
+
+
+def _without_frames(values: Spans) -> Spans:
+    frame = np.zeros(len(values), np.int64)
+    long_enough = np.flatnonzero(values.length > FRAME)
+    frame[long_enough[values.buffer[values.start[long_enough]] == 0]] = FRAME
+    return Spans(values.buffer, values.start + frame, values.length - frame)
+
+
+def _parse_all(values: Spans) -> tuple[list[Any], list[RowError]]:
+    documents, errors = [], []
+    for row, value in enumerate(values.tolist()):
+        document, problem = (None, "") if value is None else _parse(value)
+        documents.append(document)
+        if problem:
+            errors.append(RowError(row, DECODE, NOT_JSON, problem))
+    return documents, errors
+
+
+def _parse(value: bytes) -> tuple[dict[str, Any] | None, str]:
+    """Return an object, or None and the reason. Invalid UTF-8 only matters in a field that is read."""
+    try:
+        document = _DECODER.decode(value.decode("utf-8-sig", "surrogateescape"))
+    except json.JSONDecodeError as e:
+        return None, f"not JSON: {e.msg.removesuffix(' at')} at character {e.pos + 1}"
+    except (RecursionError, ValueError):
+        return None, "JSON that is nested too deeply, or has too long a number"
+    return (document, "") if isinstance(document, dict) else (None, "JSON, but not an object")
+
+
+def _build_tree(paths: Sequence[str]) -> PathTree:
+    """Return a node for each beginning of a path. Names may contain dots, so a node has edges to all nodes below it."""
+    steps = [tuple(path.split(".")) for path in paths]
+    nodes = list(dict.fromkeys([(), *(path[:n] for path in steps for n in range(1, len(path) + 1))]))
+    edges = [
+        [(other[len(node) :], number) for number, other in enumerate(nodes) if other[: len(node)] == node != other]
+        for node in nodes
+    ]
+    labels = [".".join(label) for own in edges for label, _ in own]
+    names = spans_from_strings(labels)
+    return PathTree(
+        first_edge=np.cumsum([0, *map(len, edges)]),
+        names=names.buffer.copy(),
+        name_start=names.start,
+        name_length=names.length,
+        position=np.array([min(int(label), 2**62) if label.isdecimal() else -1 for label in labels], np.int64),
+        target=np.array([number for own in edges for _, number in own], np.int64),
+        path=np.array([steps.index(node) if node in steps else NO_PATH for node in nodes], np.int64),
+        has_names=np.array([any(not label[0].isdecimal() for label, _ in own) for own in edges], np.bool_),
+    )
