@@ -63,6 +63,12 @@ services:
     replicas: 1
     graceSeconds: 30
     resources: {requests: {cpu: 50m, memory: 256Mi}, limits: {memory: 512Mi}}
+  # For topics of other systems. One pod is active for each topic; the others stand by.
+  copier:
+    args: [copier]
+    replicas: 0
+    graceSeconds: 30
+    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
   gateway:
     args: [gateway]
     ports: {http: 8070, grpc: 8071}

@@ -96,6 +96,13 @@ groups:
         annotations:
           summary: "No tick for {{ $value | humanizeDuration }}."
           do: "Windows of idle partitions stay open. Run fluvial ticker."
+      - alert: FluvialCopyBehind
+        expr: time() - max by (topic) (last_over_time(fluvial_copier_copied_until_seconds[1d])) > 120
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.topic }} is {{ $value | humanizeDuration }} behind its external source."
+          do: "Its windows stay open. Run fluvial copier, or see its log."
       - alert: FluvialLedgerDoesNotAddUp
         expr: max by (topic, pipeline) (fluvial_ledger_difference) != 0
         labels: {severity: critical}

@@ -34,6 +34,8 @@ too. [Declarations](../declarations.md#pipelines) explains all fields.
 |---|---|---|"""
 MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `fluvial.LateEvent` |
 | `<topic>.dead-letter` | records of any topic above that could not be processed | `fluvial.DeadLetter` |
+| `<topic>.source.dead-letter` | invalid records of an [external source](../external-topics.md) | `fluvial.DeadLetter` |
+| `<topic>.source.position` | how far that source is copied; compacted, one partition | none: JSON |
 | `social.deletions` | deleted posts; created by [`fluvial feed`](../feeds.md#deletions) | `fluvial.social.PostDeletion` |
 | `fluvial.feeds.cursors` | positions of feeds; created by `fluvial feed`; compacted, one partition | none: JSON |
 | `<worker.group>.checkpoints` | state of the workers; compacted | none: binary |

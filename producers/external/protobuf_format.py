@@ -140,7 +140,8 @@ def _fields(message: Any) -> dict[str, Any]:
 
 def _plain(field: Any, value: Any) -> Any:
     if field.message_type is not None:
-        return _SPECIAL.get(str(field.message_type.full_name), _fields)(value)
+        convert = _SPECIAL.get(field.message_type.full_name)
+        return _fields(value) if convert is None else convert(value)
     if field.enum_type is not None and value in field.enum_type.values_by_number:
         return field.enum_type.values_by_number[value].name
     return value

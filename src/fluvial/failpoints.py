@@ -29,6 +29,8 @@ NAMES = frozenset(
         "checkpoint.between-chunks-and-manifest",  # all chunks are in Kafka, no manifest refers to them
         "checkpoint.between-manifest-and-clean-up",  # the new checkpoint is valid, the old chunks still exist
         "sink.between-write-and-commit",  # Cassandra has the rows, the offset is not committed
+        "copier.before-commit",  # Kafka has the events and the position, the transaction is open
+        "copier.after-commit",  # it is committed, the copier has not noted that
         "dead-letters.before-commit",  # dead letters are sent and marked, the transaction is open
         "dead-letters.after-commit",  # it is committed, the caller has no result yet
         "archive.before-publish",  # a file is complete, but readers do not see it

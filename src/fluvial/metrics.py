@@ -66,10 +66,10 @@ def _metric(
 
 
 # fmt: off
-ALL_SERVICES = "worker sink ticker gateway feed replay api webhook"
+ALL_SERVICES = "worker sink ticker copier gateway feed replay api webhook"
 GROUP_MEMBERS = "worker sink"
 # Services with metrics at `watch.port`; the others have their own addresses.
-MONITORED_SERVICES = "worker sink ticker feed replay webhook"
+MONITORED_SERVICES = "worker sink ticker copier feed replay webhook"
 
 BUILD = _metric("fluvial_build_info", "gauge", "", ALL_SERVICES, "Always 1; the labels contain the service and its version.", "service version")
 READY = _metric("fluvial_ready", "gauge", "", ALL_SERVICES, "1 while /readyz returns 200, else 0.", "service")
@@ -122,6 +122,13 @@ SINK_DELAY = _metric("fluvial_sink_delay_seconds", "histogram", "seconds", "sink
 
 TICKS = _metric("fluvial_ticker_ticks_total", "counter", "", "ticker", "Published ticks.", "topic")
 TICK_TIME = _metric("fluvial_ticker_last_tick_seconds", "gauge", "seconds", "ticker", "Time of the latest tick; seconds since the epoch.")
+
+COPIER_EVENTS = _metric("fluvial_copier_events_total", "counter", "records", "copier", "Events that were committed to an event topic from its external source.", "topic")
+COPIER_DEAD_LETTERS = _metric("fluvial_copier_dead_letters_total", "counter", "records", "copier", "Records of the source that did not fit, and were committed as dead letters.", "topic")
+COPIER_SKIPPED = _metric("fluvial_copier_skipped_total", "counter", "records", "copier", "Records of the source without an event: tombstones, those that `where` drops, and empty lists. Records that are read again count again.", "topic")
+COPIER_ACTIVE = _metric("fluvial_copier_active", "gauge", "", "copier", "1 while this process copies the topic, 0 while it stands by or reconnects.", "topic")
+COPIER_LAG = _metric("fluvial_copier_lag", "gauge", "records", "copier", "Offsets of the source that are not copied yet. Only the active copier reports it.", "topic")
+COPIER_TIME = _metric("fluvial_copier_copied_until_seconds", "gauge", "seconds", "copier", "All records that the source had at this time are copied; seconds since the epoch.", "topic")
 
 GATEWAY_EVENTS = _metric("fluvial_gateway_events_total", "counter", "records", "gateway", "Events by topic and outcome: accepted (durably in the log), rejected (invalid), busy, unavailable, denied, ….", "topic outcome")
 GATEWAY_WAITING = _metric("fluvial_gateway_events_waiting", "gauge", "records", "gateway", "Events that wait for Kafka's acknowledgement.")

@@ -154,3 +154,22 @@ def _generate_smart_home(file: TextIO) -> None:
         time = 1_489_000_000
         while (time := time + 1 + int(rng.expovariate(1 / mean_step))) < 1_490_000_000:
             file.write(f"{series},{time},{rng.uniform(0, 200):.2f}\n")
+
+
+def invoice_lines() -> Path:
+    """Return a CSV file of a shop's invoice lines in British time, across a change of the clocks, with cancellations."""
+    return real_or_generated("uci-online-retail/invoice-lines.csv.gz", _generate_invoice_lines)
+
+
+def _generate_invoice_lines(file: TextIO) -> None:
+    rng = random.Random(1)
+    file.write("InvoiceNo,StockCode,Description,Quantity,InvoiceDate,UnitPrice,CustomerID,Country\n")
+    time = datetime(2011, 3, 20, 8, 30)
+    for invoice in range(545_220, 545_620):
+        time += timedelta(minutes=rng.randrange(120))
+        time += timedelta(hours=time.hour == 1)  # the hour that 27 March lacks
+        sign, customer = rng.choice([1] * 9 + [-1]), rng.choice(["", f"{rng.randrange(12_000, 18_000)}.0"])
+        country = rng.choice(["United Kingdom"] * 5 + ["EIRE", "France", "Channel Islands"])
+        for _ in range(rng.randint(1, 15)):
+            item = f'{rng.randrange(20_000, 23_000)},"MUG, 7"" HIGH ",{sign * rng.randint(1, 24)}'
+            file.write(f"{'C' * (sign < 0)}{invoice},{item},{time},{rng.randrange(1_500) / 100},{customer},{country}\n")

@@ -60,7 +60,10 @@ def test_invalid_clause_is_rejected(clause: str) -> None:
 
 
 def test_names_match_the_places_in_the_code() -> None:
-    folders = {Path(__import__(f"fluvial.{f}", fromlist=["x"]).__file__ or "").parent for f in ("stream_apps", "sinks")}
+    folders = {
+        Path(__import__(f"fluvial.{f}", fromlist=["x"]).__file__ or "").parent
+        for f in ("stream_apps", "sinks", "producers")
+    }
     text = "".join(p.read_text() for folder in (ROOT, *folders) for p in folder.rglob("*.py"))
     placed = {part.split('"')[0] for part in text.split('failpoints.hit("')[1:]}
     assert placed == failpoints.NAMES

@@ -37,6 +37,7 @@ COMMAND_FILES = (
     "change",
     "explain",
     "import_",
+    "infer",
     "run",
     "keys",
     "publish",
@@ -51,8 +52,8 @@ COMMAND_FILES = (
 )
 
 SECTIONS: Mapping[str, tuple[str, ...]] = {
-    "Run": ("run", "worker", "sink", "ticker"),
-    "Ingest": ("gateway", "push", "feed", "import", "simulate"),
+    "Run": ("run", "worker", "sink", "ticker", "copier"),
+    "Ingest": ("gateway", "push", "feed", "import", "infer", "simulate"),
     "Query": ("query", "plot", "series", "tables", "api"),
     "Operate": (
         "init", "plan", "apply", "explain", "compile", "status", "doctor", "config", "keys", "alerts", "dead-letters",
@@ -80,6 +81,7 @@ NEEDS: "dict[str, Needs]" = {
     "compare": CASSANDRA,
     "compile": NOTHING,
     "config": NOTHING,
+    "copier": EVENTS,
     "dead-letters discard": EVENTS,
     "dead-letters list": EVENTS,
     "dead-letters redrive": EVENTS,
@@ -92,6 +94,7 @@ NEEDS: "dict[str, Needs]" = {
     "feed": EVENTS,
     "gateway": lambda given: NOTHING if given.get("test_message") else EVENTS,
     "import": lambda given: NOTHING if given["dry_run"] else EVENTS,
+    "infer": KAFKA,
     "init": lambda given: NOTHING if given.get("rights") == "show" else ALL,
     "keys add": NOTHING,
     "keys list": NOTHING,
@@ -115,7 +118,7 @@ NEEDS: "dict[str, Needs]" = {
 }
 
 # Services are started by supervisors, so they wait longer for a slow server.
-SERVICES = frozenset({"alerts notify", "api", "feed", "gateway", "run", "sink", "ticker", "worker"})
+SERVICES = frozenset({"alerts notify", "api", "copier", "feed", "gateway", "run", "sink", "ticker", "worker"})
 SLOW_SECONDS = 30.0
 
 # If exit code 1 is a result of a command, it uses another one for unreachable servers.

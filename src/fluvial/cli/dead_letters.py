@@ -11,7 +11,10 @@ from fluvial.cli.options import YesOption
 from fluvial.timestamps import datetime_from_ms, iso_millis, ms_from_datetime
 
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from fluvial.avro.registry import Registry
+    from fluvial.dead_letters.external import ExternalLetters
     from fluvial.dead_letters.inspection import DeadLetterCheck, DeadLetterDetails
     from fluvial.dead_letters.letters import (
         DeadLetterFilter,
@@ -93,6 +96,7 @@ def list_(
     _, registry, log = _open_log()
     with registry:
         counts = log.topics(topics or [])
+        counts |= {} if at else log.sources_of(counts)
         wanted = _filter(_states(state), topics, stages, errors, since, until, partitions, at)
         summary = DeadLetterSummary(limit, by_partition=by_partition)
         repeats = summarize(log, counts, wanted, summary)
@@ -151,7 +155,8 @@ def redrive(
 
     Partition, key, value, headers and timestamp are kept. Sending a record and marking it as redriven is one
     transaction, so no record is sent twice, even if the command is interrupted or repeated. Records that would fail
-    again with the current schemas and settings are skipped. The exit code is 1 if any were skipped.
+    again with the current schemas and settings are skipped. The exit code is 1 if any were skipped. Records of an
+    external topic are converted by the current declaration, and their events are sent to its copy.
 
     Example: fluvial dead-letters redrive iot.readings --error UnknownSchema --dry-run
     """
@@ -186,7 +191,7 @@ def redrive(
             typer.confirm(f"Send {_counted(plan.handled, 'record')} again?", abort=True, err=True)
         size = max(1, min(BATCH, int(rate))) if rate else BATCH
         outcome = RedriveOutcome()
-        with DeadLetterHandler(settings.kafka) as handling:
+        with DeadLetterHandler(settings.kafka, external=_external(settings, registry, counts)) as handling:
             # From here on no other redrive can be running, so the marks are final.
             letters = pending(log, counts, wanted, upto=ends)
             for batch in limit_rate(sendable(letters, rules, outcome, size), rate):
@@ -262,6 +267,16 @@ def _check(settings: "Settings", registry: "Registry") -> "DeadLetterCheck":
     from fluvial.stream_apps.loading import load_catalog
 
     return DeadLetterCheck(settings, load_catalog(settings), registry)
+
+
+def _external(settings: "Settings", registry: "Registry", topics: "Iterable[str]") -> "ExternalLetters | None":
+    """Return what converts the letters of external topics, if there are any. `--unchecked` needs no declarations otherwise."""
+    from fluvial.dead_letters.external import ExternalLetters
+    from fluvial.declare.topics import SOURCE_SUFFIX
+    from fluvial.stream_apps.loading import load_catalog
+
+    has_sources = any(topic.endswith(SOURCE_SUFFIX) for topic in topics)
+    return ExternalLetters(settings, load_catalog(settings), registry) if has_sources else None
 
 
 def _states(state: str) -> frozenset[str]:

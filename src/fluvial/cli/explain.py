@@ -9,6 +9,7 @@ from fluvial.cli.options import TextOrJsonOption
 if TYPE_CHECKING:
     from fluvial.declare.graph import Catalog
     from fluvial.declare.pipelines import Pipeline
+    from fluvial.declare.topics import Topic
 
 
 def register(app: typer.Typer) -> None:
@@ -59,11 +60,28 @@ def describe_graph(catalog: "Catalog", pipelines: "tuple[Pipeline, ...]") -> lis
             "event": topic.event,
             "record_key": topic.key,
             "event_time": topic.event_time,
+            "source": topic.source and _describe_source(catalog, topic),
             "readers": readers(name),
         }
         for name, topic in catalog.event_topics.items()
         if readers(name)
     ]
+
+
+def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
+    from fluvial.producers.external.fields import FieldMapping
+    from fluvial.producers.external.names import letter_topic
+
+    assert topic.source is not None
+    mapping = FieldMapping(topic, catalog.schema_of(topic.name))
+    return {
+        "topic": topic.source.topic,
+        "format": topic.source.format,
+        "fields": [mapping.describe(field.name) for field in mapping.fields],
+        "where": dict(topic.source.where),
+        "explode": topic.source.explode,
+        "dead_letter_topic": letter_topic(topic.name),
+    }
 
 
 def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, Any]:
@@ -105,7 +123,20 @@ def _describe_identity(pipeline: "Pipeline") -> list[str]:
 def _topic_lines(topic: dict[str, Any]) -> list[str]:
     key = topic["record_key"] or "none"
     head = f"topic {topic['topic']}: {topic['event']}, record key {key}, time {topic['event_time']}"
-    return [head, *_reader_lines(topic["readers"])]
+    return [head, *(_source_lines(topic["source"]) if topic["source"] else ()), *_reader_lines(topic["readers"])]
+
+
+def _source_lines(source: dict[str, Any]) -> list[str]:
+    from fluvial.text_tables import aligned_lines
+
+    facts = {
+        "copy of": f"{source['topic']}, {source['format']}",
+        "where": ", ".join(f"{path} = {value!r}" for path, value in source["where"].items()),
+        "explode": source["explode"],
+        "fields": ", ".join(source["fields"]),
+        "dead letters": source["dead_letter_topic"],
+    }
+    return [f"│  {line}" for line in aligned_lines([(name, text) for name, text in facts.items() if text])]
 
 
 def _reader_lines(readers: list[dict[str, Any]]) -> list[str]:

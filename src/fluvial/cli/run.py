@@ -1,4 +1,4 @@
-"""The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``gateway`` and ``api``."""
+"""The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``copier``, ``gateway`` and ``api``."""
 
 from typing import TYPE_CHECKING, Annotated
 
@@ -19,6 +19,7 @@ def register(app: typer.Typer) -> None:
     app.command()(worker)
     app.command()(sink)
     app.command()(ticker)
+    app.command()(copier)
     app.command()(gateway)
     app.command()(api)
 
@@ -41,7 +42,8 @@ def run(
 ) -> None:
     """Run worker, sink and ticker in one process.
 
-    The ticker advances the watermark of idle partitions, so that their windows close. Runs until Ctrl-C or SIGTERM.
+    The ticker advances the watermark of idle partitions, so that their windows close. If topics of other systems are
+    declared, a copier reads them. Runs until Ctrl-C or SIGTERM.
     With --until-caught-up there is no ticker: windows that are still open are written as early rows (final = false).
     If such a run is interrupted, the exit code is 130.
 
@@ -182,6 +184,34 @@ def ticker(
     settings = settings_for({"watch.port": http_port})
     named = {settings.kafka.topic(t.strip()) for t in topics.split(",")} if topics else None
     run_service(settings, run_ticker(settings, load_catalog(settings), named))
+
+
+def copier(
+    pipelines: Annotated[
+        str | None, typer.Option(help="Copy only the topics that these pipelines read, comma separated.")
+    ] = None,
+    from_available: Annotated[
+        list[str] | None,
+        typer.Option(help="Skip records deleted before copying, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
+    ] = None,
+    http_port: HttpPortOption = None,
+) -> None:
+    """Copy topics of other systems into event topics.
+
+    Each record of a topic that is declared with External is copied exactly once, also across restarts. Nothing is
+    written to that topic. Of several copiers, one is active for each topic and the others stand by; `fluvial run`
+    includes one.
+
+    Example: fluvial copier
+    """
+    from fluvial.cli.settings import settings_for
+    from fluvial.run.external import run_copier
+    from fluvial.run.lifecycle import run_service
+    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.transport.gaps import AcceptedGaps
+
+    settings = settings_for({"worker.pipelines": pipelines, "watch.port": http_port})
+    run_service(settings, run_copier(settings, load_catalog(settings), AcceptedGaps(from_available or ())))
 
 
 def gateway(

@@ -187,7 +187,7 @@ def problems(view: "PipelineView") -> list[str]:
     idle = dict.fromkeys(
         f"no {g.role} is running: start fluvial run or fluvial {g.role}" for g in view.groups if g.members == 0
     )
-    late = [line for role in ("worker", "sink") for line in _late([g for g in view.groups if g.role == role])]
+    late = [line for role in ("copier", "worker", "sink") for line in _late([g for g in view.groups if g.role == role])]
     return [*away, *wrong, *idle, *late]
 
 
@@ -197,9 +197,8 @@ def _late(groups: "Sequence[GroupView]") -> list[str]:
         return []
     seconds, topic = max(late)
     more = f" and in {len(late) - 1} more topics" if len(late) > 1 else ""
-    return [
-        f"the {groups[0].role} is {_age(seconds)} behind in {topic}{more}: start more {groups[0].role}s if LAG grows"
-    ]
+    advice = "" if groups[0].role == "copier" else f": start more {groups[0].role}s if LAG grows"
+    return [f"the {groups[0].role} is {_age(seconds)} behind in {topic}{more}{advice}"]
 
 
 def pipeline_as_text(view: "PipelineView") -> str:
@@ -215,7 +214,7 @@ def _head(view: "PipelineView") -> str:
 
 
 def _parts(view: "PipelineView") -> Iterator[str]:
-    topics = [t for t in view.topics if t.role in ("events", "rekeyed", "results")]
+    topics = [t for t in view.topics if t.role in ("external", "events", "rekeyed", "results")]
     if topics:
         lacking = any(t.under_replicated for t in topics)
         rows = [

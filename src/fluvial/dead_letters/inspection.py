@@ -14,6 +14,7 @@ from typing import Any
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.avro.registry import Registry
+from fluvial.dead_letters.external import ExternalLetters
 from fluvial.dead_letters.letters import (
     DeadLetterError,
     DeadLetterLog,
@@ -75,10 +76,11 @@ class DeadLetterCheck:
         self._kafka = settings.kafka
         self._plans: dict[str, TopicPlan] = catalog.plans()
         self._decoders: dict[str, Decoder | None] = {}
+        self._external = ExternalLetters(settings, catalog, registry)
 
     def can_check(self, topic: str) -> bool:
         """Whether records of the topic can be checked: a declaration contains it."""
-        return self._decoder(topic) is not None
+        return topic in self._external or self._decoder(topic) is not None
 
     def failures(self, letters: Sequence[StoredDeadLetter]) -> list[str | None]:
         """Return why each letter would fail again; None if it would succeed or cannot be checked. All have one topic.
@@ -86,6 +88,8 @@ class DeadLetterCheck:
         Raises:
             RegistryUnavailableError: the registry does not answer.
         """
+        if letters[0].record.topic in self._external:
+            return [self._external.failure(letter) for letter in letters]
         decoder = self._decoder(letters[0].record.topic)
         reasons = [_permanent_failure(letter) for letter in letters]
         if decoder is None:

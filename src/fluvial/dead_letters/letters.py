@@ -12,6 +12,7 @@ from confluent_kafka.admin import ConfigResource, OffsetSpec
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumReader, load_schema
 from fluvial.declare.graph import DEAD_LETTER
+from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.errors import FluvialError, SchemaError
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
@@ -310,6 +311,15 @@ class DeadLetterLog:
                 hint = f"topics with dead letters: {', '.join(counts)}" if counts else "run `fluvial init`"
                 raise DeadLetterError(f"topic {name} has no dead-letter topic", hint=hint)
         return {n: counts[n] for n in names} if names else counts
+
+    def sources_of(self, topics: Iterable[str]) -> dict[str, int]:
+        """Return the same for the external sources of some topics.
+
+        Raises:
+            DeadLetterError: Kafka does not answer.
+        """
+        names = {topic + SOURCE_SUFFIX for topic in topics}
+        return {name: partitions for name, partitions in self.topics().items() if name in names}
 
     def letters(
         self, topics: Mapping[str, int], upto: Offsets | None = None, seen: Offsets | None = None

@@ -13,7 +13,9 @@ from typing import Protocol, TypeVar
 from confluent_kafka import KafkaError, KafkaException, Producer
 
 from fluvial import failpoints
+from fluvial.dead_letters.external import ExternalLetters
 from fluvial.dead_letters.letters import (
+    PROVENANCE,
     QUIET,
     TOO_LARGE_TO_KEEP,
     DeadLetterError,
@@ -30,6 +32,7 @@ from fluvial.dead_letters.letters import (
     provenance,
     state_of,
 )
+from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client
@@ -150,8 +153,14 @@ class DeadLetterHandler:
     """Sends and marks dead letters, with one transaction per call. Blocking; use it as a context manager."""
 
     def __init__(
-        self, kafka: KafkaSettings, *, now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+        self,
+        kafka: KafkaSettings,
+        *,
+        external: ExternalLetters | None = None,
+        now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
+        """``external`` is needed to redrive the records of external topics."""
+        self._external = external
         self._marks_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
         self._now_ms = now_ms
         self._failed: KafkaError | None = None
@@ -191,7 +200,8 @@ class DeadLetterHandler:
         Raises:
             DeadLetterError: Kafka does not answer, or another redrive has started; this call sent nothing.
         """
-        refused = self._transaction(letters, self._resend)
+        is_external = self._external is not None and letters[0].record.topic in self._external
+        refused = self._transaction(letters, self._send_events if is_external else self._resend)
         if not refused:
             return {}
         if len(letters) == 1:
@@ -223,6 +233,22 @@ class DeadLetterHandler:
             headers=list(provenance(letter, now)),
             on_delivery=self._delivered,
         )
+        self._put_mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
+
+    def _send_events(self, letter: StoredDeadLetter) -> None:
+        """Send the events of an external record to the topic of its copy."""
+        assert self._external is not None
+        now, conversion = self._now_ms(), self._external.convert(letter)
+        if conversion.errors or letter.payload is None:
+            raise DeadLetterError(
+                f"{letter.record} cannot be converted: {self._external.failure(letter)}",
+                hint="run it again without --unchecked",
+            )
+        # The record's own headers may name the schema of its original format.
+        headers = [header for header in provenance(letter, now) if header[0] in PROVENANCE]
+        topic = letter.record.topic.removesuffix(SOURCE_SUFFIX)
+        for key, value in zip(conversion.events.keys.tolist(), conversion.events.values.tolist(), strict=True):
+            self._producer.produce(topic, value=value, key=key, headers=headers, on_delivery=self._delivered)
         self._put_mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
 
     def _put_mark(self, letter: StoredDeadLetter, mark: HandledMark) -> None:

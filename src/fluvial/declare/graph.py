@@ -103,6 +103,11 @@ class Catalog:
         """Return how a worker that runs these pipelines (see `select`) processes each topic."""
         return plan_topics(self.select(names), self.alerts)
 
+    def external_topics(self, names: str = "") -> tuple[Topic, ...]:
+        """Return the event topics with a ``source`` that these pipelines (see `select`) read."""
+        plans = self.plans(names)
+        return tuple(topic for name, topic in self.event_topics.items() if topic.source and name in plans)
+
     @property
     def rekeys(self) -> tuple[Rekey, ...]:
         """What writes each rekeyed topic."""

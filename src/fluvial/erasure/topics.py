@@ -15,7 +15,7 @@ from fluvial.avro.schema import SchemaSource, load_schema
 from fluvial.declare.graph import Catalog
 from fluvial.declare.joins import RIGHT_PREFIX
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
+from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.query import parse_key
 from fluvial.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
@@ -67,7 +67,7 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
     for topic in catalog.topics:
         if topic.role in ("late", "dead-letter"):
             suffix = LATE_SUFFIX if topic.role == "late" else DEAD_LETTER_SUFFIX
-            if wrapped := topics.get(topic.name.removesuffix(suffix)):
+            if wrapped := topics.get(topic.name.removesuffix(suffix)) or _copy_of(topic.name, topics):
                 schema = {**topic.schema, "fields": [f for f in topic.schema["fields"] if f["name"] == "payload"]}
                 topics[topic.name] = SearchedTopic(topic.name, schema, wrapped.is_keyed_by_id, wraps=wrapped)
         elif topic.role == "alerts":
@@ -78,6 +78,11 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
         name = catalog.kafka.topic(DELETIONS)
         topics.setdefault(name, SearchedTopic(name, load_schema(DELETION), is_keyed_by_id=True))
     return list(topics.values())
+
+
+def _copy_of(name: str, topics: Mapping[str, SearchedTopic]) -> SearchedTopic | None:
+    """Return the topic whose external source has these dead letters. They have the record keys of its events."""
+    return topics.get(name.removesuffix(SOURCE_SUFFIX + DEAD_LETTER_SUFFIX))
 
 
 def upstream_topics(catalog: Catalog, pipeline: Pipeline) -> Iterator[str]:

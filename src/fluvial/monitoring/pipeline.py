@@ -20,9 +20,11 @@ from fluvial.audit.ledger import LedgerLine
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.graph import Catalog
 from fluvial.declare.plans import plan_topics
+from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.errors import FluvialError, TransportError
 from fluvial.metrics import MetricFamily
 from fluvial.monitoring.servers import unreachable
+from fluvial.producers.external.names import copier_id, letter_topic
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC
 from fluvial.stream_apps.checkpoints.format import Manifest
@@ -58,7 +60,7 @@ class PipelineRoute:
 
 @dataclass(frozen=True, slots=True)
 class TopicView:
-    """A topic of the pipeline. ``role`` is its role in the catalogue, or ``checkpoints``.
+    """A topic of the pipeline. ``role`` is its role in the catalogue, ``checkpoints`` or ``external``.
 
     ``ends`` are end offsets by partition, ``records`` is the number of offsets in the log. ``per_second`` is the rate
     of new records since the previous observation, None in the first one.
@@ -89,7 +91,7 @@ class PartitionLag:
 
 @dataclass(frozen=True, slots=True)
 class GroupView:
-    """The worker's or the sink's group in one topic. ``state`` and ``members`` are those of the whole group.
+    """The group of the workers, sinks or copiers in one topic. ``state`` and ``members`` are those of the whole group.
 
     ``lag`` is the sum over partitions, ``lag_seconds`` the maximum. ``event_time_lag_seconds`` (worker only) is the
     difference between the clock and the slowest partition's watermark.
@@ -374,6 +376,16 @@ class PipelineObserver:
         written = [w.result_topic for w in self._routes] + ([settings.kafka.topic(ALERTS_TOPIC)] if with_rules else [])
         written += [settings.kafka.topic(READINGS_TOPIC)] if settings.sink.raw_readings else []
         self._reads = {settings.worker.group: tuple(self._plans), settings.sink.group: tuple(written)}
+        self._group_roles = {settings.worker.group: "worker", settings.sink.group: "sink"}
+        for topic in catalog.external_topics(settings.worker.pipelines):
+            assert topic.source is not None
+            group = copier_id(settings.kafka, topic.name)
+            self._reads[group], self._group_roles[group] = (topic.source.topic,), "copier"
+            self._roles |= {topic.source.topic: "external", letter_topic(topic.name): "dead-letter"}
+        self._side_topics = [
+            *self._plans,
+            *(t.name + SOURCE_SUFFIX for t in catalog.external_topics(settings.worker.pipelines)),
+        ]
         self._kafka = KafkaObserver(settings.kafka)
         self._checkpoints_reader: CheckpointFollower | None = None
         self._kept: dict[StateId, Manifest] = {}
@@ -467,7 +479,7 @@ class PipelineObserver:
             empty.at, seconds, servers, self._routes,
             tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
             tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
-            tuple(side_topic_counts(facts, self._plans)), self._tables,
+            tuple(side_topic_counts(facts, self._side_topics)), self._tables,
         )  # fmt: skip
 
     def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:
@@ -489,7 +501,7 @@ class PipelineObserver:
             if w.lag_seconds is not None:
                 behind[w.topic] = max(behind.get(w.topic, 0.0), w.lag_seconds)
         found = []
-        for role, group in (("worker", self._settings.worker.group), ("sink", self._settings.sink.group)):
+        for group, role in self._group_roles.items():
             g = facts.groups[group]
             for topic in self._reads[group]:
                 parts = tuple(partition_lag(facts, group, place) for place in facts.topic(topic))

@@ -444,7 +444,10 @@ def kafka_status(settings: KafkaSettings) -> KafkaStatus:
         names = [
             name for name in metadata.topics if name.startswith(settings.topic_prefix) and not name.startswith("__")
         ]
-        topics = {name: metadata.topics[name] for name in sorted(names)}
+        topics = {
+            name: metadata.topics[name]
+            for name in sorted({*names, *_sources(settings, names)} & metadata.topics.keys())
+        }
         places = [TopicPartition(name, p) for name, t in topics.items() for p in t.partitions]
         begins = _offsets(admin, places, OffsetSpec.earliest())
         ends = _offsets(admin, places, OffsetSpec.latest())
@@ -453,6 +456,20 @@ def kafka_status(settings: KafkaSettings) -> KafkaStatus:
         raise FluvialError(f"Kafka at {settings.brokers} does not answer: {e.args[0].str()}") from None
     brokers = tuple(f"{b.host}:{b.port}" for _, b in sorted(metadata.brokers.items()))
     return KafkaStatus(brokers, tuple(_topic(name, t, begins, ends) for name, t in topics.items()), groups)
+
+
+def _sources(settings: KafkaSettings, topics: Sequence[str]) -> list[str]:
+    """Return the external topics that are copied into some of these, which the prefix does not select."""
+    from fluvial.producers.external.names import POSITION_SUFFIX
+
+    copies = [name.removesuffix(POSITION_SUFFIX) for name in topics if name.endswith(POSITION_SUFFIX)]
+    if not copies or not settings.topic_prefix:
+        return []
+    import asyncio
+
+    from fluvial.producers.external.positions import read_position
+
+    return [position.source for name in copies if (position := asyncio.run(read_position(settings, name)))]
 
 
 def registry_status(settings: RegistrySettings, topic_prefix: str) -> RegistryStatus:

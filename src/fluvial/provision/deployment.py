@@ -2,11 +2,14 @@
 
 from pathlib import Path
 
+from confluent_kafka.admin import AdminClient
+
 from fluvial.avro.registry import COMPATIBILITY, Registry
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.cassandra import connected
 from fluvial.declare.graph import Catalog, KafkaTopic
-from fluvial.errors import SchemaError
+from fluvial.declare.topics import Topic
+from fluvial.errors import SchemaError, TransportError
 from fluvial.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
 from fluvial.provision.tables import (
     CqlSession,
@@ -22,7 +25,7 @@ from fluvial.provision.tables import (
 from fluvial.provision.topics import ensure_topics, topic_specs
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import ANSWER_SECONDS, admin_client, topic_shapes
 from fluvial.transport.deployment import APPLY_HINT
 
 SHIPPED_SCOPE = "fluvial"
@@ -46,12 +49,29 @@ def provision(
         SchemaError: the declarations do not match the Avro files, or a schema is incompatible with a registered one.
         RegistryUnavailableError: the registry is unavailable.
     """
-    findings = ensure_topics(admin_client(kafka), topic_specs(catalog, kafka, worker_group))
+    admin = admin_client(kafka)
+    sources = [_source(admin, topic, catalog) for topic in catalog.external_topics()]
+    findings = [*ensure_topics(admin, topic_specs(catalog, kafka, worker_group)), *sources]
     with Registry(registry) as client:
         findings += [_subject(client, topic) for topic in catalog.topics]
     with connected(cassandra, "write") as session:
         findings += _tables(session, cassandra, catalog)
     return ProvisioningReport(tuple(findings))
+
+
+def _source(admin: AdminClient, topic: Topic, catalog: Catalog) -> Finding:
+    """Check the source of a topic. It may be missing: its producer, or the rights to read it, can come later."""
+    from fluvial.producers.external.fields import FieldMapping  # slow to import
+
+    assert topic.source is not None
+    FieldMapping(topic, catalog.schema_of(topic.name))
+    name = topic.source.topic
+    try:
+        problem = "" if topic_shapes(admin, [name], ANSWER_SECONDS) else "it does not exist"
+    except TransportError as e:
+        problem = e.message
+    notes = (f"{problem}; the copier needs it as the source of {topic.name}",) if problem else ()
+    return Finding("topic", name, "verified", notes=notes)
 
 
 def _subject(registry: Registry, topic: KafkaTopic) -> Finding:

@@ -19,12 +19,14 @@ from confluent_kafka.admin import (
 
 from fluvial.declare.graph import Catalog
 from fluvial.declare.plans import plan_topics
+from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
 from fluvial.producers.convert.privacy import DELETIONS
+from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.query.tables import CATALOGUE, FORMER_CATALOGUE, MARKS_TABLE
-from fluvial.settings import Settings
+from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.alert_corrections.messages import has_row_rules
 from fluvial.stream_apps.silent_keys import is_closed_by_ticks
 from fluvial.transport.deployment import deployment_topic
@@ -107,16 +109,19 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     # Ticks close the windows of silent keys.
     worker_output += [p.source for p in pipelines if is_closed_by_ticks(plans[p.source], p)]
     provisioned = [s.name for s in topic_specs(catalog, kafka, worker)]
+    copied = catalog.external_topics(settings.worker.pipelines)
+    sources, copiers = [t.source.topic for t in copied if t.source], [copier_id(kafka, t.name) for t in copied]
     observed = (
         _topics(provisioned, "Read", "DescribeConfigs"),
-        _groups([worker, sink, settings.alerts.group, *readers.values(), checkpoint_readers], "Describe"),
+        _topics(sources, "Describe"),
+        _groups([worker, sink, settings.alerts.group, *readers.values(), checkpoint_readers, *copiers], "Describe"),
     )
     tables = [p.table.name for p in pipelines] + [CATALOGUE, *(["alerts"] if alerts else [])]
     tables += ["sensor_readings"] if raw else []
     return (
         ServiceRights(
             "init",
-            (_topics(provisioned, "Create", "Describe", "DescribeConfigs"),),
+            (_topics(provisioned, "Create", "Describe", "DescribeConfigs"), _topics(sources, "Describe")),
             tuple(CqlGrant(p) for p in ("CREATE", "ALTER", "SELECT", "MODIFY")),
         ),
         ServiceRights("gateway", (_topics(events, "Write"),)),
@@ -150,6 +155,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             tuple(CqlGrant("SELECT", table) for table in ("replays", MARKS_TABLE, *history)),
         ),
         ServiceRights("ticker", (_topics((t for t, p in plans.items() if p.upstream is None), "Write"),)),
+        ServiceRights("copier", tuple(acl for topic in copied for acl in _copier_acls(topic, kafka))),
         ServiceRights(
             "sink",
             (
@@ -208,6 +214,17 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         ),
         ServiceRights("audit", observed, (CqlGrant("SELECT"),)),
         ServiceRights("status", observed, (CqlGrant("SELECT"),)),
+    )
+
+
+def _copier_acls(topic: Topic, kafka: KafkaSettings) -> tuple[Acl, ...]:
+    assert topic.source is not None
+    return (
+        _topics([topic.source.topic], "Read"),
+        _topics([topic.name, letter_topic(topic.name)], "Write"),
+        _topics([position_topic(topic.name)], "Read", "Write"),
+        _groups([copier_id(kafka, topic.name)], "Read"),
+        Acl("transactional-id", (copier_id(kafka, topic.name),), ("Write", "Describe")),
     )
 
 

@@ -14,6 +14,7 @@ from fluvial.declare.graph import Catalog, Role
 from fluvial.declare.lookups import starts_topic
 from fluvial.errors import ProvisioningError, SettingsError
 from fluvial.producers.convert.privacy import DELETIONS
+from fluvial.producers.external.names import position_topic
 from fluvial.provision import Finding, SettingDifference, compared_finding
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import RIGHTS_HINT
@@ -81,7 +82,10 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
         for name in (deployment_topic(worker_group), HANDLED_DEAD_LETTERS_TOPIC, ERASED_TOPIC)
     )
     lookups = _lookup_specs(catalog, kafka, worker_group)
-    return (*specs, *(replace(spec, partitions=1) for spec in (*compacted, *lookups)))
+    # Each transaction of a copier adds a position, and only the last one counts.
+    position = {"cleanup.policy": "compact", "segment.bytes": str(16 << 20), "delete.retention.ms": str(HOUR_MS)}
+    positions = (topic_spec(position_topic(topic.name), kafka, position) for topic in catalog.external_topics())
+    return (*specs, *(replace(spec, partitions=1) for spec in (*compacted, *lookups, *positions)))
 
 
 def _lookup_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> list[TopicSpec]:

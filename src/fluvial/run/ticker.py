@@ -12,9 +12,13 @@ from fluvial.transport.publisher import Publisher
 
 
 def live_topics(settings: Settings, catalog: Catalog) -> set[str]:
-    """Return the event topics of the configured pipelines, including sources of rekeyed topics."""
+    """Return the event topics of the configured pipelines, including sources of rekeyed topics.
+
+    Copies of external topics are left out: their copiers write ticks, because only they know how far a copy is complete.
+    """
     plans = catalog.plans(settings.worker.pipelines)
-    return {topic for topic, plan in plans.items() if plan.upstream is None}
+    copies = {topic.name for topic in catalog.external_topics()}
+    return {topic for topic, plan in plans.items() if plan.upstream is None} - copies
 
 
 def new_ticker(settings: Settings, topics: set[str], publisher: Publisher) -> Ticker:

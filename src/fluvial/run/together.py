@@ -1,4 +1,4 @@
-"""Worker, sink and ticker in one process, and bounded runs that end when all records are processed."""
+"""Worker, sink, ticker and copiers in one process, and bounded runs that end when all records are processed."""
 
 import asyncio
 import logging
@@ -12,6 +12,7 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.monitoring.health import ReadinessCheck, monitored
 from fluvial.producers.ticks import Ticker
 from fluvial.progress import ProgressStep, ReportProgress, no_report
+from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.sink import WatchedSink, build_sink
 from fluvial.run.ticker import live_topics, new_ticker
@@ -39,7 +40,7 @@ async def run_together(
     *,
     started: Callable[[], object] = lambda: None,
 ) -> None:
-    """Run worker, sink and ticker until SIGINT or SIGTERM. ``from_available`` are gaps in the log that may be skipped.
+    """Run worker, sink, ticker and copiers until SIGINT or SIGTERM. ``from_available`` are gaps that may be skipped.
 
     ``started`` is called when they have connected and found their topics and tables.
 
@@ -47,17 +48,18 @@ async def run_together(
         FluvialError: one of them failed.
     """
     async with (
+        open_copiers(settings, catalog, from_available) as copiers,
         _worker_and_sink(settings, catalog, from_available) as (worker, sink),
         Publisher(settings.kafka) as publisher,
     ):
         ticker = new_ticker(settings, live_topics(settings, catalog), publisher)
         ready, asks = (
-            _ready(worker, sink, ticker),
-            (*service_metrics(worker, sink), sink.stores.collect, ticker.collect),
+            _ready(worker, sink, copiers, ticker),
+            (*service_metrics(worker, sink), sink.stores.collect, ticker.collect, copiers.collect),
         )
         async with monitored(settings.watch, "run", ready, *asks):
             started()
-            await run_apps([worker.app, *sink.apps], ticker.run(asyncio.Event()))
+            await run_apps([worker.app, *sink.apps], ticker.run(asyncio.Event()), copiers.run())
 
 
 async def run_until_caught_up(
@@ -65,7 +67,7 @@ async def run_until_caught_up(
 ) -> bool:
     """Run worker and sink until all records in the topics are processed and repaired; open windows become early rows.
 
-    No ticks are published, so the result depends on the log only, not on the current time. ``from_available`` as in
+    No ticker runs, so only the copies of external topics advance to the current time. ``from_available`` as in
     `run_together`. Return False if a signal stopped the run before that.
 
     Raises:
@@ -75,11 +77,19 @@ async def run_until_caught_up(
     progress = GroupProgress(settings.kafka)
     report(ProgressStep("worker", "starting; without `fluvial compile`, the first start takes up to a minute"))
     async with (
+        open_copiers(settings, catalog, from_available) as copiers,
         _worker_and_sink(settings, catalog, from_available) as (worker, sink),
-        monitored(settings.watch, "run", _ready(worker, sink), *service_metrics(worker, sink)),
+        monitored(
+            settings.watch, "run", _ready(worker, sink, copiers), *service_metrics(worker, sink), copiers.collect
+        ),
     ):
         worker.is_live = False
-        caught_up = asyncio.create_task(_caught_up(settings, progress, worker, sink, set(plans), report))
+
+        async def catch_up() -> None:
+            await copiers.catch_up(report)
+            await _caught_up(settings, progress, worker, sink, set(plans), report)
+
+        caught_up = asyncio.create_task(catch_up())
         await run_apps([worker.app, *sink.apps], caught_up)
     return caught_up.done() and not caught_up.cancelled()
 
@@ -107,9 +117,10 @@ def _should_collect(worker: Worker, pipelines: Mapping[str, Pipeline], result_to
     return unread >= BACKFILL_RECORDS or (worker.is_behind and not pipeline.window.has_history)
 
 
-def _ready(worker: Worker, sink: Sink, ticker: Ticker | None = None) -> ReadinessCheck:
+def _ready(worker: Worker, sink: Sink, copiers: Copiers, ticker: Ticker | None = None) -> ReadinessCheck:
     """Return a function that names the parts that are not ready, with the reasons."""
     parts = {"worker": worker.group_metrics.not_ready_reason, "sink": sink.not_ready_reason}
+    parts["copier"] = copiers.not_ready_reason
     if ticker is not None:
         parts["ticker"] = ticker.not_ready_reason
 

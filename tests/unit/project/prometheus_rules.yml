@@ -113,6 +113,7 @@ tests:
       - {series: 'fluvial_server_up{server="cassandra"}', values: '1 1 0x20'}
       - {series: 'fluvial_under_replicated_partitions{topic="t"}', values: '0 0 4x20'}
       - {series: 'fluvial_ticker_last_tick_seconds', values: '0x20'}
+      - {series: 'fluvial_copier_copied_until_seconds{topic="t"}', values: '0x20'}
     alert_rule_test:
       - eval_time: 1m30s
         alertname: FluvialServiceDown
@@ -158,6 +159,13 @@ tests:
             exp_annotations:
               summary: "No tick for 5m 0s."
               do: "Windows of idle partitions stay open. Run fluvial ticker."
+      - eval_time: 5m
+        alertname: FluvialCopyBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, topic: t}
+            exp_annotations:
+              summary: "t is 5m 0s behind its external source."
+              do: "Its windows stay open. Run fluvial copier, or see its log."
 
   - interval: 30s
     name: containers that have ended, and with them all that they showed

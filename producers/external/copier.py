@@ -1,0 +1,318 @@
+"""Copy one external topic into its event topic, exactly once.
+
+Each transaction has events, dead letters and the position after their records. After any failure the copier forgets what it
+has in memory, fences its predecessor, and continues from the last committed position. Ticks follow the copy and not the clock,
+so neither a backlog nor a stopped copier makes events late.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NoReturn
+
+import numpy as np
+from aiokafka.errors import TopicAuthorizationFailedError
+
+from fluvial import failpoints
+from fluvial.avro.schema import DatumWriter, RegistryUnavailableError
+from fluvial.errors import (
+    CorruptRecordBatchError,
+    DeadLetterLimitError,
+    ProvisioningError,
+    PublishError,
+    TransportError,
+)
+from fluvial.producers.external.conversion import Converter
+from fluvial.producers.external.election import Election
+from fluvial.producers.external.names import copier_id, letter_topic, position_topic
+from fluvial.producers.external.positions import Position, read_position
+from fluvial.producers.external.progress import Completeness, CopyCounts, offsets_between
+from fluvial.producers.external.resuming import resume
+from fluvial.producers.external.time_order import Portion, TimeOrder
+from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
+from fluvial.settings import Settings
+from fluvial.transport.admin import ANSWER_SECONDS, RIGHTS_HINT, TopicShape, admin_client, topic_shapes
+from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.gaps import AcceptedGaps
+from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.transport.reading import LogReader
+from fluvial.transport.transactions import TransactionalPublisher
+
+log = logging.getLogger(__name__)
+
+FETCH_BYTES = 1 << 20
+# Without a backlog, transactions are at least this far apart: each writes a marker to every partition that it has used.
+COMMIT_SECONDS = 0.2
+# Readers of the event topic wait at most this long for the open transaction of a copier that is gone and has no successor.
+TRANSACTION_SECONDS = 60.0
+# How often the topics are checked for new partitions.
+WATCH_SECONDS = 5.0
+RETRY_SECONDS = 2.0
+# A fenced transaction succeeds at the next attempt, one that Kafka refuses never does.
+MAX_FAILED_TRANSACTIONS = 5
+
+
+@dataclass(frozen=True, slots=True)
+class _Session:
+    """The connections and the state of a copier between two failures."""
+
+    publisher: TransactionalPublisher
+    reader: LogReader
+    election: Election
+    shapes: Mapping[str, TopicShape]
+    position: Position
+    order: TimeOrder
+    progress: Completeness
+    limits: Mapping[int, DeadLetterLimit]
+
+
+class Copier:
+    """Copies one topic while it is the active one of that topic's copiers.
+
+    Attributes:
+        progress: that of the copy; None while it stands by or reconnects.
+    """
+
+    def __init__(
+        self, settings: Settings, converter: Converter, letter_writer: DatumWriter, accepted: AcceptedGaps
+    ) -> None:
+        """``accepted`` are the gaps in the source that may be skipped."""
+        self.topic, self.source = converter.topic.name, converter.source.topic
+        self.counts = CopyCounts(converter, _now_ms)
+        self.progress: Completeness | None = None
+        self._kafka, self._worker = settings.kafka, settings.worker
+        self._converter = converter
+        self._letter_writer = letter_writer
+        self._accepted = accepted
+        self._id = copier_id(settings.kafka, self.topic)
+        self._letter_topic = letter_topic(self.topic)
+        self._admin = admin_client(settings.kafka, {"log_level": 2})
+        self._failure: str | None = None
+        self._failed_transactions = 0
+        self._writes_ticks = True
+
+    def check_topics(self) -> dict[str, TopicShape]:
+        """Return the shapes of the topics that it uses. Blocking.
+
+        Raises:
+            ProvisioningError: one does not exist.
+            TransportError: Kafka does not answer, or denies access.
+        """
+        own = (self.topic, self._letter_topic, position_topic(self.topic))
+        shapes = topic_shapes(self._admin, (self.source, *own), ANSWER_SECONDS)
+        if self.source not in shapes:
+            raise ProvisioningError(
+                f"topic {self.source}, the source of {self.topic}, does not exist",
+                hint="correct the name, or start its producer first: fluvial does not create topics of other systems",
+            )
+        if missing := [name for name in own if name not in shapes]:
+            raise ProvisioningError(
+                f"topic {missing[0]} does not exist", hint="run `fluvial init` to create the topics"
+            )
+        return shapes
+
+    def not_ready_reason(self) -> str | None:
+        """Return why the copier is not ready, or None. One that stands by is ready."""
+        return self._failure and f"copying {self.source} has failed: {self._failure}"
+
+    async def run(self) -> NoReturn:
+        """Copy until cancelled. It waits for servers that are unavailable.
+
+        Raises:
+            FluvialError: it cannot continue without an operator.
+        """
+        async with Election(self._kafka, self._id, self.source) as election:
+            while True:
+                self._failure = None
+                work = [self._keep_copying(election)] if election.is_active else []
+                await first_of(election.wait_for_change(), *work)
+
+    async def catch_up(self, report: Callable[[int], None]) -> None:
+        """Run until this copier or another one has copied the current records. Only then write one tick to each partition.
+
+        ``report`` gets the number that remain.
+
+        Raises:
+            FluvialError: it cannot continue without an operator.
+        """
+        self._writes_ticks = False
+        started_ms, shapes = _now_ms(), await asyncio.to_thread(self.check_topics)
+        await first_of(self.run(), self._wait_until_copied(shapes, report))
+        async with Publisher(self._kafka) as publisher:
+            instant = min(started_ms, (await broker_clock(publisher, self.topic))()) - DELAY_MS
+            partitions = range(shapes[self.topic].partitions)
+            await publisher.publish_records(
+                self.topic, [partition_tick(partition, instant) for partition in partitions]
+            )
+
+    async def _wait_until_copied(self, shapes: Mapping[str, TopicShape], report: Callable[[int], None]) -> None:
+        async with LogReader(self._kafka, {self.source}) as reader:
+            _, ends = await self._bounds(reader, shapes)
+        ids = shapes[self.source].id, shapes[self.topic].id
+        while True:
+            if self.progress is not None:
+                offsets = self.progress.offsets
+            else:
+                stored = await read_position(self._kafka, self.topic)
+                offsets = stored.offsets if stored and (stored.source_id, stored.topic_id) == ids else {}
+            report(remaining := offsets_between(offsets, ends))
+            if offsets and not remaining:
+                return
+            await asyncio.sleep(COMMIT_SECONDS if self.progress else 1.0)
+
+    async def _keep_copying(self, election: Election) -> NoReturn:
+        while True:
+            try:
+                await self._copy_until_change(election)
+            except (PublishError, TransportError, RegistryUnavailableError) as e:
+                self._failed_transactions += isinstance(e, PublishError)
+                if isinstance(e, CorruptRecordBatchError) or self._failed_transactions >= MAX_FAILED_TRANSACTIONS:
+                    raise
+                if isinstance(e.__cause__, TopicAuthorizationFailedError):
+                    raise ProvisioningError(
+                        f"Kafka denies the copier a topic: {e.__cause__}", hint=RIGHTS_HINT
+                    ) from None
+                self._failure = e.message
+                log.warning("copying %s continues from its last transaction: %s", self.source, e.message)
+                await asyncio.sleep(RETRY_SECONDS)
+
+    async def _copy_until_change(self, election: Election) -> None:
+        """Copy until a topic gets more partitions or is recreated."""
+        shapes = await asyncio.to_thread(self.check_topics)
+        async with (
+            TransactionalPublisher(self._kafka, self._id, timeout_seconds=TRANSACTION_SECONDS) as publisher,
+            LogReader(self._kafka, {self.source}, partition_bytes=FETCH_BYTES) as reader,
+        ):
+            # Only now is the last transaction of the predecessor committed or aborted.
+            stored = await read_position(self._kafka, self.topic)
+            firsts, ends = await self._bounds(reader, shapes)
+            current = Position(self.source, shapes[self.source].id, shapes[self.topic].id, firsts)
+            position = resume(stored, current, ends, self._converter.source.start, self._accepted)
+            reader.start({(self.source, partition): offset for partition, offset in position.offsets.items()})
+            ratio, run = self._worker.dead_letter_ratio, self._worker.dead_letter_run
+            limits = {partition: DeadLetterLimit(ratio=ratio, run=run) for partition in ends}
+            order = TimeOrder(position.offsets, ends)
+            session = _Session(publisher, reader, election, shapes, position, order, Completeness(_now_ms), limits)
+            if position != stored:
+                await self._commit(session, Portion(None, (), position.offsets))
+            session.progress.note_commit(position.offsets)
+            election.report(position.offsets)
+            log.info(
+                "copying %s into %s: %d offsets to go", self.source, self.topic, offsets_between(position.offsets, ends)
+            )
+            self.progress, self._failure = session.progress, None
+            try:
+                await first_of(
+                    self._copy(session), self._follow_ends(session), self._tick(session), self._watch(shapes)
+                )
+            finally:
+                self.progress = None
+
+    async def _bounds(
+        self, reader: LogReader, shapes: Mapping[str, TopicShape]
+    ) -> tuple[dict[int, int], dict[int, int]]:
+        """Return the first offset and the end of each partition of the source."""
+        bounds = await reader.bounds((self.source, partition) for partition in range(shapes[self.source].partitions))
+        return {p: first for (_, p), (first, _) in bounds.items()}, {p: end for (_, p), (_, end) in bounds.items()}
+
+    async def _copy(self, session: _Session) -> NoReturn:
+        """Fetch and convert the next records while the previous ones are being committed."""
+        portion = None
+        while True:
+            started = time.monotonic()
+            next_portion = asyncio.create_task(self._next_portion(session))
+            try:
+                if portion is not None:
+                    await self._commit(session, portion)
+                portion = await next_portion
+            finally:
+                await _cancel([next_portion])
+            if portion is not None and not session.order.has_backlog:
+                await self._commit(session, portion)
+                portion = None
+                await asyncio.sleep(started + COMMIT_SECONDS - time.monotonic())
+
+    async def _next_portion(self, session: _Session) -> Portion | None:
+        places = [(self.source, partition) for partition in session.order.partitions_to_fetch()]
+        batches = await session.reader.fetch(COMMIT_SECONDS, places) if places else []
+        return await asyncio.to_thread(self._convert, session, batches)
+
+    def _convert(self, session: _Session, batches: Sequence[FetchedBatch]) -> Portion | None:
+        for batch in batches:
+            records = batch.columns()
+            conversion = self._converter.convert(records)
+            self.counts.note_conversion(conversion)
+            bad_rows = np.array([error.row for error in conversion.errors], np.int64)
+            try:
+                session.limits[batch.partition].note(self.source, batch.partition, len(records), bad_rows)
+            except DeadLetterLimitError as e:
+                example = "".join(f", such as: {error.message}" for error in conversion.errors[-1:])
+                raise DeadLetterLimitError(e.message + example, hint=e.hint) from None
+            session.order.add(batch.partition, conversion.events, conversion.letters, batch.next_offset, batch.log_end)
+        return session.order.take()
+
+    async def _commit(self, session: _Session, portion: Portion) -> None:
+        publisher, events = session.publisher, portion.events
+        if events is not None:
+            await publisher.publish(self.topic, events.keys, events.values)
+        letters = [ProducerRecord(letter.key, self._letter_writer.write(letter.fields)) for letter in portion.letters]
+        await publisher.publish_records(self._letter_topic, letters)
+        position = replace(session.position, offsets=portion.offsets)
+        await publisher.publish_records(position_topic(self.topic), [position.as_record()])
+        await publisher.flush()
+        failpoints.hit("copier.before-commit")
+        await publisher.commit()
+        failpoints.hit("copier.after-commit")
+        self._failed_transactions = 0
+        self.counts.note_commit(portion)
+        session.progress.note_commit(portion.offsets, None if events is None else int(events.time[-1]))
+        session.election.report(portion.offsets)
+
+    async def _follow_ends(self, session: _Session) -> NoReturn:
+        while True:
+            asked_ms = _now_ms()
+            _, ends = await self._bounds(session.reader, session.shapes)
+            session.progress.note_ends(asked_ms, ends)
+            await asyncio.sleep(self._worker.tick_seconds)
+
+    async def _tick(self, session: _Session) -> None:
+        if not self._writes_ticks:
+            await asyncio.Event().wait()
+        while session.progress.copied_until_ms is None:  # noqa: ASYNC110 — `Completeness` is pure
+            await asyncio.sleep(COMMIT_SECONDS)
+        async with Publisher(self._kafka) as publisher:
+            partitions = {self.topic: session.shapes[self.topic].partitions}
+            ticker = Ticker(
+                publisher, partitions, tick_seconds=self._worker.tick_seconds, now_ms=session.progress.tick_ms
+            )
+            await ticker.run(asyncio.Event())
+
+    async def _watch(self, shapes: Mapping[str, TopicShape]) -> None:
+        while True:
+            await asyncio.sleep(WATCH_SECONDS)
+            if await asyncio.to_thread(self.check_topics) != shapes:
+                return
+
+
+async def first_of(*coroutines: Coroutine[Any, Any, object]) -> None:
+    """Run coroutines until one ends, and raise its error. The others are cancelled, and have ended when this returns."""
+    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
+    try:
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        await _cancel(tasks)
+    for task in done:
+        task.result()
+
+
+async def _cancel(tasks: Sequence[asyncio.Task[Any]]) -> None:
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def _now_ms() -> int:
+    return time.time_ns() // 1_000_000

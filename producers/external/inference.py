@@ -1,0 +1,282 @@
+"""Suggest an event and its mapping for a sample of records. Pure."""
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import UTC, date
+from decimal import Decimal
+from typing import Any, Literal
+
+import numpy as np
+
+from fluvial.columns import spans_from_strings
+from fluvial.declare.external import KEY, TIMESTAMP, External, Format
+from fluvial.declare.topics import Topic
+from fluvial.producers.convert.time_formats import AUTO
+from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, times_from_text
+from fluvial.producers.convert.values import hold_numbers
+from fluvial.producers.external.cells import RecordFormat, cell_text
+from fluvial.producers.external.conversion import Converter
+from fluvial.producers.external.sampling import InferenceError
+from fluvial.producers.files.rejections import InvalidRows
+from fluvial.records import RecordColumns
+
+Kind = Literal["string", "long", "double", "boolean", "time", "strings", "doubles"]
+
+MAX_FIELDS, MAX_DEPTH = 100, 8
+# So many of a path's values decide its type. The other records become dead letters.
+MAJORITY = 0.98
+# A field with more different values is not suggested as the key of the example pipeline.
+MAX_GROUPS = 100
+_AVRO_TYPES: dict[Kind, Any] = {
+    "time": {"type": "long", "logicalType": "timestamp-millis"},
+    "strings": {"type": "array", "items": "string"},
+    "doubles": {"type": "array", "items": "double"},
+}
+_TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "created", "updated", "ms"})
+_ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
+# A sample of these may have only whole numbers by chance.
+_MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
+
+
+@dataclass(frozen=True, slots=True)
+class InferredField:
+    """A field of the suggested event. ``texts`` has its value in each sampled record, None where it is missing."""
+
+    name: str
+    path: str
+    kind: Kind
+    texts: Sequence[bytes | None] = field(repr=False)
+
+    @property
+    def is_required(self) -> bool:
+        """Whether all records have it."""
+        return self.texts.count(None) == 0
+
+    def as_avro(self) -> dict[str, Any]:
+        """Return its declaration in a schema."""
+        avro_type = _AVRO_TYPES.get(self.kind, self.kind)
+        if self.kind in ("strings", "doubles"):
+            return {"name": self.name, "type": avro_type, "default": []}
+        if self.is_required:
+            return {"name": self.name, "type": avro_type}
+        return {"name": self.name, "type": ["null", avro_type], "default": None}
+
+
+@dataclass(frozen=True, slots=True)
+class Suggestion:
+    """A topic with its schema; a field to ``group`` by and one to ``total``, if there are any; what the user should check."""
+
+    topic: Topic
+    schema: Mapping[str, Any]
+    group: str | None
+    total: str | None
+    notes: Sequence[str]
+
+
+def suggest(
+    source: str, name: Format, record_format: RecordFormat, batches: Sequence[RecordColumns], time_zone: str | None
+) -> Suggestion:
+    """Return a declaration that fits the records of the topic ``source``.
+
+    Raises:
+        InferenceError: no record can be decoded, or they have no time.
+    """
+    documents, keys, timestamps = _decode(source, record_format, batches)
+    notes: list[str] = []
+    fields = _infer_fields(documents, notes)
+    time = _choose_time(source, fields, timestamps, notes)
+    fields += [] if time in fields else [time]
+    key = _choose_key(fields, keys, notes)
+    fields += [] if key is None or key in fields else [key]
+    if time_zone is None and (local := next((f for f in fields if f.kind == "time" and _is_local(f.texts)), None)):
+        notes.append(f"{local.path!r} has times without a zone: correct time_zone, or use --timezone")
+        time_zone = "UTC"
+    paths = {f.name: f.path for f in fields if f.name != f.path}
+    event = "".join(word.capitalize() for word in _words(source)).lstrip("0123456789") + "Event"
+    external = External(source, name, fields=paths, time_zone=time_zone)
+    topic = Topic(f"{source[:200]}.events", event, key.name if key else None, time.name, source=external)
+    schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}
+    notes.append(_try_on_sample(Converter(topic, schema, record_format, 0), batches))
+    groups = [f for f in fields if f.kind == "string" and f.is_required and 1 < len(set(f.texts)) <= MAX_GROUPS]
+    group = min(groups, key=lambda f: len(set(f.texts)), default=None)
+    total = next((f.name for f in fields if f.kind == "double"), None)
+    return Suggestion(topic, schema, group.name if group else None, total, notes)
+
+
+def _decode(
+    source: str, record_format: RecordFormat, batches: Sequence[RecordColumns]
+) -> tuple[list[dict[str, Any]], list[bytes | None], list[int]]:
+    """Return the decoded values, with their record keys and timestamps."""
+    documents, keys, timestamps, problem = [], [], [], "it is empty"
+    for records in batches:
+        decoded, errors = record_format.decode(records)
+        rows = np.flatnonzero([document is not None for document in decoded])
+        documents += [decoded[row] for row in rows]
+        keys += records.key.take(rows).tolist()
+        timestamps += records.timestamp[rows].tolist()
+        problem = errors[0].message if errors else problem
+    if not documents:
+        raise InferenceError(f"no record of {source} can be decoded: {problem}", hint="check its format")
+    return documents, keys, timestamps
+
+
+def _infer_fields(documents: Sequence[dict[str, Any]], notes: list[str]) -> list[InferredField]:
+    by_path: dict[str, dict[int, Any]] = defaultdict(dict)
+    for row, document in enumerate(documents):
+        for path, value in _leaves(document, "", 0):
+            by_path[path][row] = value
+    frequent = set(sorted(by_path, key=lambda path: -len(by_path[path]))[:MAX_FIELDS])
+    if len(by_path) > MAX_FIELDS:
+        notes.append(f"{len(by_path) - MAX_FIELDS:,} of the rarest paths are left out")
+    fields: list[InferredField] = []
+    for path, values in ((path, values) for path, values in by_path.items() if path in frequent):
+        if not path.isprintable() or not path or re.search(r"[{}]|^\$", path):
+            notes.append(f"{path!r} is left out: a path cannot name it")
+        elif (kind := _infer_kind(path, list(values.values()), notes)) is not None:
+            texts = [cell_text(values[row]) if row in values else None for row in range(len(documents))]
+            if kind not in ("string", "strings", "doubles"):
+                texts = [text or None for text in texts]
+            fields.append(InferredField(_new_name(path, fields), path, kind, texts))
+    return fields
+
+
+def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
+    if isinstance(value, dict) and depth < MAX_DEPTH:
+        for name, inner in value.items():
+            yield from _leaves(inner, f"{path}.{name}" if depth else name, depth + 1)
+    elif value is not None and not isinstance(value, dict):
+        yield path, value
+
+
+def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | None:
+    if any(isinstance(value, list) for value in values):
+        items = [item for value in values for item in (value if isinstance(value, list) else [value])]
+        if any(isinstance(item, dict | list) for item in items):
+            notes.append(f"{path!r} is a list of objects and left out: explode={path!r} makes an event of each")
+            return None
+        return "doubles" if items and all(map(_is_number, items)) else "strings"
+    values = [value for value in values if value != ""]
+    texts, words = [cell_text(value) for value in values], set(_words(path))
+    if not values:
+        return "string"
+    if any(isinstance(value, bytes) for value in values) and not all(map(_is_text, texts)):
+        notes.append(f"{path!r} has bytes that are no text, and is left out")
+        return None
+    if _most(isinstance(value, bool) for value in values):
+        return "boolean"
+    is_numeric = _most(map(_is_number, values))
+    may_be_time = bool(words & _TIME_WORDS) or not (is_numeric or _most(_has_only_digits(text) for text in texts))
+    if may_be_time and _is_time(path, values, texts, notes):
+        return "time"
+    if is_numeric:
+        return _number_kind([value for value in values if _is_number(value)], words)
+    strings = [text.decode(errors="replace") for text in texts]
+    is_quoted_measure = not words & _ID_WORDS and (words & _MEASURE_WORDS or any("." in text for text in strings))
+    return "double" if is_quoted_measure and _most(hold_numbers([text], ()) for text in strings) else "string"
+
+
+def _number_kind(numbers: Sequence[Any], words: set[str]) -> Kind:
+    if words & _ID_WORDS:  # pandas writes ids as 14620.0
+        is_whole = all(float(number).is_integer() for number in numbers if not isinstance(number, int))
+    else:
+        is_whole = all(isinstance(number, int) for number in numbers) and not words & _MEASURE_WORDS
+    if not is_whole:
+        return "double"
+    return "long" if all(abs(number) < 2**63 for number in numbers) else "string"
+
+
+def _is_time(path: str, values: Sequence[Any], texts: Sequence[bytes], notes: list[str]) -> bool:
+    if all(isinstance(value, date) for value in values):
+        return True
+    invalid = _parse_times(texts, TimeRules(UTC, time_format=AUTO))
+    if any(UNCLEAR_DATE in invalid.reason(row) for row in invalid.bad_rows().tolist()):
+        notes.append(f'{path!r} may be a date: make it a timestamp, with time_format="day-first" or "month-first"')
+        return False
+    return _most(invalid.good.tolist())
+
+
+def _is_local(texts: Sequence[bytes | None]) -> bool:
+    invalid = _parse_times(texts, TimeRules(time_format=AUTO))
+    return any(NO_ZONE in invalid.reason(row) for row in invalid.bad_rows().tolist())
+
+
+def _parse_times(texts: Sequence[bytes | None], rules: TimeRules) -> InvalidRows:
+    invalid = InvalidRows(len(texts))
+    readable = [text and text.decode(errors="replace") for text in texts]
+    times_from_text(spans_from_strings(readable), 1_000, rules, invalid, "")
+    return invalid
+
+
+def _choose_time(
+    source: str, fields: Sequence[InferredField], timestamps: Sequence[int], notes: list[str]
+) -> InferredField:
+    times = [f for f in fields if f.kind == "time" and _most(text is not None for text in f.texts)]
+    if times:
+        time = max(times, key=lambda f: len({"event", "time", "timestamp", "created", "ts"} & set(_words(f.path))))
+        if others := [f.name for f in times if f is not time]:
+            notes.append(f"event_time is {time.name}; it could also be {', '.join(others)}")
+        return time
+    if min(timestamps) < 0:
+        raise InferenceError(
+            f"the records of {source} have no timestamps, and no field that is clearly a time",
+            hint="write the declaration yourself, with time_format= or time_unit=: docs/external-topics.md",
+        )
+    notes.append("no field is clearly a time, so event_time is the timestamp of the Kafka record")
+    return InferredField(_new_name("event_time", fields), TIMESTAMP, "time", [b"%d" % ms for ms in timestamps])
+
+
+def _choose_key(
+    fields: Sequence[InferredField], keys: Sequence[bytes | None], notes: list[str]
+) -> InferredField | None:
+    candidates = [f for f in fields if f.kind in ("string", "long") and _most(map(bool, f.texts))]
+    for candidate in candidates:
+        if _most(text == key for text, key in zip(candidate.texts, keys, strict=True)):
+            return candidate
+    if all(key and _is_text(key) and key.decode().isprintable() for key in keys):
+        return InferredField(_new_name("record_key", fields), KEY, "string", keys)
+    key = next((f for f in candidates if set(_words(f.path)) & _ID_WORDS), None)
+    notes.append(
+        f"the records have no usable keys, so key is {key and key.name}: choose the field that most pipelines group by"
+    )
+    return key
+
+
+def _try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> str:
+    errors = [error for records in batches for error in converter.convert(records).errors]
+    total = sum(int((records.value.length >= 0).sum()) for records in batches)
+    if not errors:
+        return f"all {total:,} sampled records fit"
+    return f"{len(errors):,} of {total:,} sampled records would become dead letters, such as: {errors[0].message}"
+
+
+def _new_name(path: str, fields: Sequence[InferredField]) -> str:
+    """Return a name for Avro that no other field has."""
+    name = re.sub(r"[^A-Za-z0-9_]+", "_", path).strip("_") or "field"
+    name = f"field_{name}" if name[0].isdigit() else name
+    while any(f.name.lower() == name.lower() for f in fields):
+        name += "_2"
+    return name
+
+
+def _words(path: str) -> list[str]:
+    """Return the words of a name in snake_case or camelCase."""
+    return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|[0-9]+", path)]
+
+
+def _most(flags: Any) -> bool:
+    given = list(flags)
+    return bool(sum(given) >= MAJORITY * len(given))
+
+
+def _is_number(value: Any) -> bool:
+    return isinstance(value, int | float | Decimal) and not isinstance(value, bool)
+
+
+def _has_only_digits(text: bytes) -> bool:
+    return text.replace(b".", b"").isdigit()
+
+
+def _is_text(data: bytes) -> bool:
+    return "\ufffd" not in data.decode(errors="replace")

@@ -1,0 +1,70 @@
+"""How far an external topic is copied. The position is a record in the same transaction as the events before it.
+
+Offsets of a consumer group would not do: Kafka deletes them after a week without members, and the copy would begin again.
+"""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+
+from fluvial.errors import CheckpointError
+from fluvial.producers.external.names import position_topic
+from fluvial.settings import KafkaSettings
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.reading import LogReader
+
+VERSION = 1
+# So many offsets at the end are read first; aborted transactions may require more.
+TAIL_OFFSETS = 16
+FETCH_SECONDS = 0.5
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """The next offset to copy in each partition of ``source``. The ids tell topics from later ones of the same name."""
+
+    source: str
+    source_id: str
+    topic_id: str
+    offsets: Mapping[int, int]
+
+    def as_record(self) -> ProducerRecord:
+        """Return the record that stores it."""
+        return ProducerRecord(b"position", json.dumps({"version": VERSION, **asdict(self)}).encode(), partition=0)
+
+
+async def read_position(kafka: KafkaSettings, topic: str) -> Position | None:
+    """Return the last committed position of an event topic; None if nothing was copied yet.
+
+    Raises:
+        TransportError: Kafka does not answer.
+        CheckpointError: it cannot be parsed.
+    """
+    place = position_topic(topic), 0
+    async with LogReader(kafka, {place[0]}) as reader:
+        first, end = (await reader.bounds([place]))[place]
+        length = TAIL_OFFSETS
+        while end > first:
+            offset = begin = max(first, end - length)
+            reader.start({place: begin})
+            value = None
+            while offset < end:
+                for batch in await reader.fetch(FETCH_SECONDS):
+                    value, offset = [value, *batch.columns().value[-1:].tolist()][-1], batch.next_offset
+            if value is not None:
+                return _parse(value, place[0])
+            end, length = begin, length * 16
+    return None
+
+
+def _parse(value: bytes, topic: str) -> Position:
+    try:
+        stored = json.loads(value)
+        if stored["version"] != VERSION:
+            raise ValueError(f"it has version {stored['version']}")
+        offsets = {int(partition): int(offset) for partition, offset in stored["offsets"].items()}
+        return Position(stored["source"], stored["source_id"], stored["topic_id"], offsets)
+    except (ValueError, KeyError, TypeError, AttributeError) as e:
+        raise CheckpointError(
+            f"cannot read the last record of {topic}: {e}", hint="use the version of fluvial that has written it"
+        ) from None

@@ -1,0 +1,114 @@
+"""What a copier has done: the time up to which its copy is complete, its metrics, and warnings about its records. Pure."""
+
+import logging
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+from fluvial import metrics
+from fluvial.metrics import MetricFamily
+from fluvial.producers.external.conversion import Conversion, Converter
+from fluvial.producers.external.names import letter_topic
+from fluvial.producers.external.time_order import Portion
+
+log = logging.getLogger(__name__)
+
+# Events that are older when they are copied are history. More of it is expected until none has arrived for `QUIET_MS`.
+HISTORY_MS, QUIET_MS = 60_000, 10_000
+WARNING_MS = 60_000
+# After so many events or skipped records, a field that was always null, or a filter that always applied, is suspicious.
+SAMPLE_RECORDS = 1_000
+
+
+class Completeness:
+    """The time before which no more events are expected. Ticks announce it; all times are epoch ms."""
+
+    def __init__(self, now_ms: Callable[[], int]) -> None:
+        self.offsets: Mapping[int, int] = {}
+        self.ends: Mapping[int, int] = {}
+        self.copied_until_ms: int | None = None
+        self._now_ms = now_ms
+        self._awaited: tuple[int, Mapping[int, int]] | None = None
+        self._newest_ms = self._history_until_ms = 0
+
+    @property
+    def lag(self) -> int:
+        """The number of offsets between the copy and the last known ends of the source."""
+        return offsets_between(self.offsets, self.ends)
+
+    def note_ends(self, asked_ms: int, ends: Mapping[int, int]) -> None:
+        """Note where the source ended when it was asked, or later."""
+        self.ends = ends
+        self._awaited = self._awaited or (asked_ms, ends)
+        self._advance()
+
+    def note_commit(self, offsets: Mapping[int, int], newest_ms: int | None = None) -> None:
+        """Note the committed offsets, and the time of the newest event in their transaction."""
+        self.offsets, now_ms = offsets, self._now_ms()
+        if newest_ms is not None:
+            is_history = newest_ms < now_ms - HISTORY_MS
+            self._newest_ms, self._history_until_ms = newest_ms, now_ms + QUIET_MS if is_history else 0
+        self._advance()
+
+    def tick_ms(self) -> int:
+        """Return the time to announce, once `copied_until_ms` is known."""
+        assert self.copied_until_ms is not None
+        is_history_arriving = self._now_ms() < self._history_until_ms
+        return min(self.copied_until_ms, self._newest_ms) if is_history_arriving else self.copied_until_ms
+
+    def _advance(self) -> None:
+        if self._awaited is not None and not offsets_between(self.offsets, self._awaited[1]):
+            self.copied_until_ms, self._awaited = self._awaited[0], None
+
+
+def offsets_between(offsets: Mapping[int, int], ends: Mapping[int, int]) -> int:
+    """Return how many offsets the partitions have from a position to their ends."""
+    return sum(max(end - offsets.get(partition, 0), 0) for partition, end in ends.items())
+
+
+class CopyCounts:
+    """Counts the records of one source, and warns if they suggest a wrong declaration."""
+
+    def __init__(self, converter: Converter, now_ms: Callable[[], int]) -> None:
+        self.topic = converter.topic.name
+        self.events = self.dead_letters = self.skipped = 0
+        self._converter = converter
+        self._now_ms = now_ms
+        self._converted = 0
+        self._unfilled = {field.name for field in converter.mapping.fields} - set(converter.unread)
+        self._has_checked_filter = False
+        self._warned_ms: dict[str, int] = {}
+
+    def note_conversion(self, conversion: Conversion) -> None:
+        """Count what is skipped, and warn."""
+        source = self._converter.source
+        self.skipped += conversion.skipped
+        self._converted += len(conversion.events)
+        for error_type, message in {error.error_type: error.message for error in conversion.errors}.items():
+            if self._now_ms() - self._warned_ms.get(error_type, 0) >= WARNING_MS:
+                self._warned_ms[error_type] = self._now_ms()
+                kept_in = letter_topic(self.topic)
+                log.warning("a record of %s does not fit: %s; kept in %s", source.topic, message, kept_in)
+        self._unfilled -= conversion.filled
+        if self._unfilled and self._converted >= SAMPLE_RECORDS:
+            names = ", ".join(map(self._converter.mapping.describe, sorted(self._unfilled)))
+            log.warning("no record of %s has had the field %s so far: check the path", source.topic, names)
+            self._unfilled.clear()
+        if not self._has_checked_filter and self.skipped >= SAMPLE_RECORDS:
+            self._has_checked_filter = True
+            if source.where and not self._converted:
+                log.warning("no record of %s has matched where=%r so far", source.topic, source.where)
+
+    def note_commit(self, portion: Portion) -> None:
+        """Count what a transaction has copied."""
+        self.events += 0 if portion.events is None else len(portion.events)
+        self.dead_letters += len(portion.letters)
+
+
+def copier_metrics(counts: Sequence[CopyCounts], active: Mapping[str, Completeness]) -> Iterator[MetricFamily]:
+    """Return the metrics of some copiers; ``active`` has the progress of those that do not stand by, by topic."""
+    yield MetricFamily(metrics.COPIER_EVENTS, {(c.topic,): c.events for c in counts})
+    yield MetricFamily(metrics.COPIER_DEAD_LETTERS, {(c.topic,): c.dead_letters for c in counts})
+    yield MetricFamily(metrics.COPIER_SKIPPED, {(c.topic,): c.skipped for c in counts})
+    yield MetricFamily(metrics.COPIER_ACTIVE, {(c.topic,): float(c.topic in active) for c in counts})
+    yield MetricFamily(metrics.COPIER_LAG, {(topic,): progress.lag for topic, progress in active.items()})
+    times = {(topic,): p.copied_until_ms / 1000 for topic, p in active.items() if p.copied_until_ms is not None}
+    yield MetricFamily(metrics.COPIER_TIME, times)

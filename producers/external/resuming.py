@@ -1,0 +1,63 @@
+"""Where a copier continues, and when it must not. Pure."""
+
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fluvial.declare.external import Start
+from fluvial.errors import FluvialError
+from fluvial.producers.external.positions import Position
+from fluvial.transport.gaps import AcceptedGaps, Gap
+
+log = logging.getLogger(__name__)
+
+
+class SourceLostError(FluvialError):
+    """The source no longer has the next record to copy. An operator decides whether to continue without it."""
+
+
+def resume(
+    stored: Position | None, current: Position, ends: Mapping[int, int], start: Start, accepted: AcceptedGaps
+) -> Position:
+    """Return the position from which to copy.
+
+    ``current`` has the topics as they are now, and the first offset of each partition; ``ends`` has their ends.
+
+    Raises:
+        SourceLostError: records were deleted before they were copied, or the source is another topic.
+    """
+    if stored is None:
+        position = replace(current, offsets=dict(ends)) if start == "latest" else current
+    elif (stored.source, stored.source_id) != (current.source, current.source_id):
+        _require_new_source_accepted(stored, current, ends, accepted)
+        position = current
+    elif stored.topic_id != current.topic_id:
+        log.warning("the copy of %s was recreated: copying all of its records again", current.source)
+        position = current
+    else:
+        offsets = {}
+        for partition, first in current.offsets.items():
+            gap = Gap(current.source, partition, stored.offsets.get(partition, 0), first, ends[partition])
+            offsets[partition] = min(max(gap.wanted, gap.first), gap.end)
+            if offsets[partition] != gap.wanted:
+                if not accepted.accepts(gap):
+                    hint = f"to continue without these records, start once with --from-available {gap.choice}, or all"
+                    raise SourceLostError(str(gap), hint=hint)
+                log.warning("%s; continuing at %d, as accepted", gap, offsets[partition])
+        position = replace(current, offsets=offsets)
+    for partition in ends:
+        accepted.settle(current.source, partition)
+    return position
+
+
+def _require_new_source_accepted(
+    stored: Position, current: Position, ends: Mapping[int, int], accepted: AcceptedGaps
+) -> None:
+    """The new topic may be a mirror of the old one, whose records would then count twice."""
+    gaps = [Gap(current.source, p, stored.offsets.get(p, 0), first, ends[p]) for p, first in current.offsets.items()]
+    if not all(map(accepted.accepts, gaps)):
+        change = "was recreated" if stored.source == current.source else f"replaces {stored.source}"
+        raise SourceLostError(
+            f"topic {current.source} {change}, so it is unknown which of its records have been copied",
+            hint="to copy all of them, start once with --from-available all; repeated events need an identity",
+        )

@@ -1,0 +1,98 @@
+"""Read the newest records of a topic, and detect their format."""
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from uuid import UUID
+
+from fluvial.avro.decode_kernel import FRAME
+from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
+from fluvial.avro.schema import UnknownSchemaError
+from fluvial.declare.external import Format
+from fluvial.errors import FluvialError
+from fluvial.records import RecordColumns, before_offset
+from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import ANSWER_SECONDS, admin_client, topic_shapes
+from fluvial.transport.reading import LogReader
+from fluvial.transport.record_batches import header_value
+
+FETCH_BYTES = 256 << 10
+FETCH_SECONDS = 0.5
+# The format is that of most of the first values of each batch.
+DETECTED_RECORDS = 10
+_FORMATS: dict[str, Format] = {"AVRO": "avro", "PROTOBUF": "protobuf", "JSON": "json"}
+
+
+class InferenceError(FluvialError):
+    """No declaration can be suggested for a topic."""
+
+
+async def read_sample(kafka: KafkaSettings, topic: str, size: int) -> list[RecordColumns]:
+    """Return about ``size`` of the newest records, from all partitions. It joins no group and commits nothing.
+
+    Raises:
+        InferenceError: the topic does not exist.
+        TransportError: Kafka does not answer, or denies access.
+    """
+    shapes = await asyncio.to_thread(topic_shapes, admin_client(kafka, {"log_level": 2}), [topic], ANSWER_SECONDS)
+    if topic not in shapes:
+        raise InferenceError(
+            f"topic {topic} does not exist", hint="give its full name; kafka.topic_prefix is not added"
+        )
+    batches: list[RecordColumns] = []
+    async with LogReader(kafka, {topic}, partition_bytes=FETCH_BYTES) as reader:
+        bounds = await reader.bounds((topic, partition) for partition in range(shapes[topic].partitions))
+        length = math.ceil(size / max(sum(end > first for first, end in bounds.values()), 1))
+        # Compaction, tombstones and transactions leave offsets without values.
+        while _count_values(batches) < size / 2 and (bounds := {p: b for p, b in bounds.items() if b[1] > b[0]}):
+            starts = {place: max(first, end - length) for place, (first, end) in bounds.items()}
+            reader.start(starts)
+            unfinished = set(starts)
+            while unfinished:
+                for batch in await reader.fetch(FETCH_SECONDS, unfinished):
+                    place = topic, batch.partition
+                    batches.append(before_offset(batch.columns(), bounds[place][1]))
+                    unfinished -= {place} if batch.next_offset >= bounds[place][1] else set()
+            bounds, length = {place: (bounds[place][0], start) for place, start in starts.items()}, 2 * length
+    return batches
+
+
+def _count_values(batches: Sequence[RecordColumns]) -> int:
+    return sum(int((records.value.length >= 0).sum()) for records in batches)
+
+
+def detect_format(topic: str, batches: Sequence[RecordColumns], schema_type: Callable[[int | UUID], str]) -> Format:
+    """Return the format of most records. ``schema_type`` asks the registry.
+
+    Raises:
+        InferenceError: there are no values, or their format is unknown.
+    """
+    frames: Counter[int | UUID | str | None] = Counter()
+    for records in batches:
+        for row in (records.value.length >= 0).nonzero()[0][:DETECTED_RECORDS].tolist():
+            frames[_find_frame(records.value.bytes_at(row) or b"", header_value(records, row, SCHEMA_ID_HEADER))] += 1
+    if not frames:
+        raise InferenceError(f"topic {topic} has no records with values", hint="try again when it has some")
+    frame = next((frame for frame, _ in frames.most_common() if frame is not None), None)
+    if frame is None:
+        raise InferenceError(
+            f"the values of {topic} are neither JSON objects nor in Confluent's framing",
+            hint="fluvial reads JSON, and Avro and Protobuf with a schema id",
+        )
+    try:
+        return "json" if isinstance(frame, str) else _FORMATS[schema_type(frame)]
+    except UnknownSchemaError as e:
+        raise InferenceError(
+            f"{topic}: {e.message}", hint="set registry.url to the registry of its producers"
+        ) from None
+
+
+def _find_frame(value: bytes, header: bytes | None) -> int | UUID | str | None:
+    """Return "json", the schema id of another format, or None."""
+    text = (value[FRAME:] if value[:1] == b"\0" else value).removeprefix(b"\xef\xbb\xbf").strip()
+    if text.startswith(b"{") and text.endswith(b"}"):
+        return "json"
+    if header is not None:  # Protobuf has more bytes after the id
+        return schema_id_of(header[: 17 if header[:1] == b"\1" else FRAME])
+    return schema_id_of(value[:FRAME])

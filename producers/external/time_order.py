@@ -1,0 +1,124 @@
+"""Merge the partitions of a source by event time, so that no part of its history is late in the copy. Pure.
+
+What is taken is a beginning of each partition, so one offset per partition says what is copied. The order only saves repairs:
+no result depends on it.
+"""
+
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+
+from fluvial.columns import concat_spans
+from fluvial.producers.external.conversion import EncodedEvents
+from fluvial.transport.dead_letters import DeadLetter
+
+# Partitions are fetched until their waiting events have this size together.
+BUFFER_BYTES = 16 << 20
+# So small a share of a fetch does not count as its end: one wrong clock would release the other partitions too early.
+OUTLIER_SHARE = 0.01
+_EARLIEST, _LATEST = np.iinfo(np.int64).min, np.iinfo(np.int64).max
+
+
+@dataclass(frozen=True, slots=True)
+class Portion:
+    """What one transaction copies: events in the order of their times, dead letters, and the ``offsets`` after them."""
+
+    events: EncodedEvents | None
+    letters: Sequence[DeadLetter]
+    offsets: Mapping[int, int]
+
+
+@dataclass(slots=True)
+class _Partition:
+    """``taken`` and ``fetched`` are next offsets; between them are the waiting ``blocks`` and ``letters``."""
+
+    taken: int
+    fetched: int
+    end: int
+    blocks: deque[EncodedEvents] = field(default_factory=deque)
+    letters: deque[DeadLetter] = field(default_factory=deque)
+
+    @property
+    def horizon(self) -> int:
+        """The time up to which its events have been fetched, if they are in order."""
+        if self.fetched >= self.end:
+            return _LATEST
+        if not self.blocks:
+            return _EARLIEST
+        times = self.blocks[-1].time
+        rank = len(times) - 1 - int(len(times) * OUTLIER_SHARE)
+        return int(np.partition(times, rank)[rank])
+
+    @property
+    def size_bytes(self) -> int:
+        events = sum(int(block.values.length.sum()) for block in self.blocks)
+        return events + sum(len(letter.fields["payload"] or b"") + 1_000 for letter in self.letters)
+
+    def take(self, horizon: int) -> tuple[list[EncodedEvents], list[DeadLetter]]:
+        """Remove as many events from the beginning as there are up to a time, and the rest of the last one's record."""
+        count = sum(int(np.count_nonzero(block.time <= horizon)) for block in self.blocks)
+        blocks = []
+        while count > 0:
+            block = self.blocks.popleft()
+            cut = int(np.searchsorted(block.offset, block.offset[min(count, len(block)) - 1], side="right"))
+            blocks.append(block[:cut])
+            if cut < len(block):
+                self.blocks.appendleft(block[cut:])
+            count -= cut
+        self.taken = int(self.blocks[0].offset[0]) if self.blocks else self.fetched
+        letters = []
+        while self.letters and self.letters[0].fields["offset"] < self.taken:
+            letters.append(self.letters.popleft())
+        return blocks, letters
+
+
+class TimeOrder:
+    """The converted records of all partitions that are not copied yet."""
+
+    def __init__(self, offsets: Mapping[int, int], ends: Mapping[int, int]) -> None:
+        """Begin at these offsets. The others wait for a partition until it has been fetched to its end."""
+        self._partitions = {number: _Partition(offset, offset, ends[number]) for number, offset in offsets.items()}
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether a partition has records that are not fetched yet."""
+        return any(partition.fetched < partition.end for partition in self._partitions.values())
+
+    def partitions_to_fetch(self) -> list[int]:
+        """Return the partitions that have room for more records."""
+        share = BUFFER_BYTES / len(self._partitions)
+        return [number for number, partition in self._partitions.items() if partition.size_bytes < share]
+
+    def add(self, number: int, events: EncodedEvents, letters: Sequence[DeadLetter], fetched: int, end: int) -> None:
+        """Add what the records of a partition before the offset ``fetched`` have become; its log ends at ``end``."""
+        partition = self._partitions[number]
+        partition.blocks += [events] if len(events) else []
+        partition.letters += letters
+        partition.fetched, partition.end = fetched, end
+
+    def take(self) -> Portion | None:
+        """Remove and return what no unfetched event precedes; None if no partition advances."""
+        before = self._offsets()
+        horizon = min(partition.horizon for partition in self._partitions.values())
+        parts = [partition.take(horizon) for partition in self._partitions.values()]
+        if self._offsets() == before:
+            return None
+        blocks = [block for own_blocks, _ in parts for block in own_blocks]
+        letters = [letter for _, own_letters in parts for letter in own_letters]
+        return Portion(_sort_by_time(blocks) if blocks else None, letters, self._offsets())
+
+    def _offsets(self) -> dict[int, int]:
+        return {number: partition.taken for number, partition in self._partitions.items()}
+
+
+def _sort_by_time(blocks: Sequence[EncodedEvents]) -> EncodedEvents:
+    times = np.concatenate([block.time for block in blocks])
+    order = np.argsort(times, kind="stable")
+    return EncodedEvents(
+        offset=np.concatenate([block.offset for block in blocks])[order],
+        time=times[order],
+        keys=concat_spans([block.keys for block in blocks]).take(order),
+        values=concat_spans([block.values for block in blocks]).take(order),
+    )

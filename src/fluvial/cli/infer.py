@@ -1,0 +1,99 @@
+"""``fluvial infer``: a declaration for a topic of another system."""
+
+import json
+import re
+from typing import TYPE_CHECKING, Annotated, Any
+
+import typer
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.inference import Suggestion
+
+
+def register(app: typer.Typer) -> None:
+    """Add the command."""
+    app.command()(infer)
+
+
+def infer(
+    topic: Annotated[str, typer.Argument(help="The full name of a topic with JSON, Avro or Protobuf.")],
+    sample: Annotated[int, typer.Option(min=1, help="The number of records to read, from its end.")] = 1_000,
+    timezone: Annotated[
+        str | None, typer.Option(metavar="ZONE", help="The zone of times that have none, e.g. Europe/Berlin.")
+    ] = None,
+) -> None:
+    """Suggest a declaration for another system's topic.
+
+    Reads a sample, and prints a Python file with a schema, a Topic that copies the records, and a pipeline to start
+    from. What you should check is printed to standard error. Nothing is written to Kafka.
+
+    Example: fluvial infer orders > orders.py
+    """
+    import asyncio
+
+    from fluvial.avro.registry import Registry
+    from fluvial.cli.settings import settings_for
+    from fluvial.producers.external.conversion import record_format
+    from fluvial.producers.external.inference import suggest
+    from fluvial.producers.external.sampling import detect_format, read_sample
+
+    settings = settings_for({})
+    batches = asyncio.run(read_sample(settings.kafka, topic, sample))
+    with Registry(settings.registry) as registry:
+        name = detect_format(topic, batches, registry.schema_type)
+        suggestion = suggest(topic, name, record_format(name, registry), batches, timezone)
+    typer.echo(declaration_text(suggestion), nl=False)
+    for note in suggestion.notes:
+        typer.echo(f"note: {note}", err=True)
+
+
+def declaration_text(suggestion: "Suggestion") -> str:
+    """Return a Python file that declares a suggestion, and one pipeline."""
+    topic, source, total = suggestion.topic, suggestion.topic.source, suggestion.total
+    assert source is not None
+    table = re.sub(r"\W", "_", source.topic).lower().lstrip("_0123456789")[:40] or "events"
+    paths = [f"            {_literal(name)}: {_literal(path)}," for name, path in source.fields.items()]
+    aggregates = '"count": Count()' + (f', "total": Sum({_literal(total)})' if total else "")
+    lines = [
+        "from datetime import timedelta",
+        "",
+        f"from fluvial import Count, Declaration, External, Pipeline, {'Sum, ' if total else ''}Topic, Tumbling",
+        "",
+        "SCHEMA = {",
+        '    "type": "record",',
+        f'    "name": {_literal(topic.event)},',
+        '    "fields": [',
+        *(f"        {_literal(field)}," for field in suggestion.schema["fields"]),
+        "    ],",
+        "}",
+        "EVENTS = Topic(",
+        f"    {_literal(topic.name)},",
+        f"    event={_literal(topic.event)},",
+        f"    key={_literal(topic.key)},",
+        f"    event_time={_literal(topic.event_time)},",
+        "    source=External(",
+        f"        {_literal(source.topic)},",
+        f"        format={_literal(source.format)},",
+        *(["        fields={", *paths, "        },"] if paths else []),
+        *([f"        time_zone={_literal(source.time_zone)},"] if source.time_zone else []),
+        "    ),",
+        ")",
+        "PER_HOUR = Pipeline(",
+        "    source=EVENTS,",
+        f"    key={_literal(suggestion.group) if suggestion.group else '()'},",
+        "    window=Tumbling(timedelta(hours=1)),",
+        f"    aggregates={{{aggregates}}},",
+        f'    table="{table}_hour",',
+        ")",
+        "DECLARATION = Declaration(PER_HOUR, schemas=SCHEMA)",
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _literal(value: Any) -> str:
+    """Return plain data as Python, with double quotes."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_literal(name)}: {_literal(inner)}" for name, inner in value.items()) + "}"
+    if isinstance(value, list):
+        return f"[{', '.join(map(_literal, value))}]"
+    return json.dumps(value, ensure_ascii=False) if isinstance(value, str) else repr(value)

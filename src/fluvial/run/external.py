@@ -1,0 +1,126 @@
+"""The copiers of external topics: as the process ``fluvial copier``, and as a part of ``fluvial run``."""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING
+
+from fluvial.avro.registry import Registry
+from fluvial.avro.schema import DatumWriter, load_schema
+from fluvial.declare.graph import DEAD_LETTER, Catalog
+from fluvial.errors import PipelineError
+from fluvial.metrics import MetricFamily
+from fluvial.monitoring.health import monitored
+from fluvial.producers.external.names import letter_topic
+from fluvial.progress import ProgressStep, ReportProgress
+from fluvial.run.lifecycle import stop_on_signal
+from fluvial.settings import Settings
+from fluvial.transport.gaps import AcceptedGaps
+
+if TYPE_CHECKING:
+    from fluvial.producers.external.copier import Copier
+
+# Copiers are slow to import, so only deployments with external topics do that.
+
+
+class Copiers:
+    """A copier for each external topic of the configured pipelines; there may be none."""
+
+    def __init__(self, copiers: Sequence["Copier"]) -> None:
+        self._copiers = copiers
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def not_ready_reason(self) -> str | None:
+        """Return why a copier is not ready, or None."""
+        return "; ".join(filter(None, (copier.not_ready_reason() for copier in self._copiers))) or None
+
+    def collect(self) -> Iterator[MetricFamily]:
+        """Return the metrics."""
+        if self._copiers:
+            from fluvial.producers.external.progress import copier_metrics
+
+            active = {copier.topic: progress for copier in self._copiers if (progress := copier.progress) is not None}
+            yield from copier_metrics([copier.counts for copier in self._copiers], active)
+
+    async def run(self) -> None:
+        """Copy and write ticks until cancelled.
+
+        Raises:
+            FluvialError: a copier cannot continue.
+        """
+        self._tasks = [asyncio.create_task(copier.run()) for copier in self._copiers]
+        if not self._tasks:
+            await asyncio.Event().wait()
+        done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_COMPLETED)
+        done.pop().result()
+
+    async def catch_up(self, report: ReportProgress) -> None:
+        """Copy the records that the sources have now, and announce that the copies are complete up to this time.
+
+        Raises:
+            FluvialError: a copier cannot continue.
+        """
+
+        def report_remaining(source: str, remaining: int) -> None:
+            report(ProgressStep(source, f"{remaining:,} records to copy" if remaining else "ready: copied"))
+
+        self._tasks = [asyncio.create_task(c.catch_up(partial(report_remaining, c.source))) for c in self._copiers]
+        if self._tasks:
+            done, _ = await asyncio.wait(self._tasks, return_when=asyncio.FIRST_EXCEPTION)
+            for task in done:
+                task.result()
+
+    async def close(self) -> None:
+        """Stop the copiers, and wait until they have ended their transactions and left their groups."""
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+@asynccontextmanager
+async def open_copiers(
+    settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None
+) -> AsyncIterator[Copiers]:
+    """Provide the copiers, and stop them afterwards. ``from_available`` are gaps in their sources that may be skipped.
+
+    Raises:
+        FluvialError: a declaration cannot work, or a topic or schema is missing.
+    """
+    topics = catalog.external_topics(settings.worker.pipelines)
+    if not topics:
+        yield Copiers(())
+        return
+    from fluvial.producers.external.conversion import new_converter
+    from fluvial.producers.external.copier import Copier
+
+    with Registry(settings.registry) as registry:
+        schema, parts = load_schema(DEAD_LETTER), []
+        for topic in topics:
+            converter = new_converter(settings, catalog, registry, topic)
+            schema_id = registry.schema_id(f"{letter_topic(topic.name)}-value", schema)
+            parts.append(Copier(settings, converter, DatumWriter(schema, schema_id), from_available or AcceptedGaps()))
+            parts[-1].check_topics()
+        copiers = Copiers(parts)
+        try:
+            yield copiers
+        finally:
+            await copiers.close()
+
+
+async def run_copier(settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None) -> None:
+    """Copy the external topics until SIGINT or SIGTERM.
+
+    Raises:
+        FluvialError: there are none, or a copier could not start or has failed.
+    """
+    if not catalog.external_topics(settings.worker.pipelines):
+        raise PipelineError("no pipeline reads an external topic", hint="declare a Topic with source=External(…)")
+    with stop_on_signal() as stop:
+        async with (
+            open_copiers(settings, catalog, from_available) as copiers,
+            monitored(settings.watch, "copier", copiers.not_ready_reason, copiers.collect),
+        ):
+            from fluvial.producers.external.copier import first_of
+
+            await first_of(copiers.run(), stop.wait())

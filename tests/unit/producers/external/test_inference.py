@@ -1,0 +1,111 @@
+"""Declarations that `fluvial infer` suggests."""
+
+import json
+from typing import Any
+
+import pytest
+
+from fluvial.cli.infer import declaration_text
+from fluvial.declare.graph import Catalog
+from fluvial.producers.external.inference import Suggestion, suggest
+from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.sampling import InferenceError, detect_format
+from fluvial.transport.messages import PlainRecord
+from support.external import NOON, NOON_MS, TIME, source_records
+
+
+def suggested(documents: list[dict[str, Any]], key: str = "", timestamp: int = NOON_MS) -> Suggestion:
+    """Return the suggestion, after checking that its text is a declaration of the same topic."""
+    records = [
+        PlainRecord(i, timestamp, str(document[key]).encode() if key else None, json.dumps(document).encode())
+        for i, document in enumerate(documents)
+    ]
+    suggestion = suggest("shop-orders.v1", "json", JsonFormat(), [source_records(records)], None)
+    module: dict[str, Any] = {}
+    exec(declaration_text(suggestion), module)
+    catalog = Catalog([module["DECLARATION"]])
+    assert catalog.external_topics() == (suggestion.topic,)
+    assert catalog.schema_of(suggestion.topic.name) == suggestion.schema
+    return suggestion
+
+
+def test_types_key_and_time_follow_from_the_sample() -> None:
+    documents = [
+        {
+            "customerId": 14620.0 if i else None,
+            "order": {"number": f"o{i}", "createdAt": NOON_MS + i, "shipped": NOON if i % 2 else None},
+            "store": "ab"[i % 2],
+            "price": "12.50",
+            "amount": 3,
+            "items": 2,
+            "phone": 1_772_366_400 + i,
+            "zip": "01067",
+            "gift": False,
+            "tags": ["x"] * i,
+            "lines": [{"sku": 1}],
+            'x"\n': 1,
+            "größe": 1.5,
+            "key": f"o{i}",
+        }
+        for i in range(4)
+    ]
+    suggestion = suggested(documents, "key")
+    assert {field["name"]: field["type"] for field in suggestion.schema["fields"]} == {
+        "customerId": ["null", "long"],
+        "order_number": "string",
+        "order_createdAt": TIME,
+        "order_shipped": ["null", TIME],
+        "store": "string",
+        "price": "double",
+        "amount": "double",
+        "items": "long",
+        "phone": "long",
+        "zip": "string",
+        "gift": "boolean",
+        "tags": {"type": "array", "items": "string"},
+        "gr_e": "double",
+        "key": "string",
+    }
+    topic = suggestion.topic
+    assert (topic.key, topic.event_time, suggestion.group) == ("order_number", "order_createdAt", "store")
+    assert "explode='lines'" in suggestion.notes[0]
+    assert suggestion.notes[-1] == "all 4 sampled records fit"
+
+
+def test_guesses_are_named() -> None:
+    assert "without a zone" in " ".join(suggested([{"id": 1, "at": "2026-03-01 12:00:00"}]).notes)
+    unclear = suggested([{"id": 1, "day": "01/02/2026"}])
+    assert unclear.topic.source is not None
+    assert unclear.topic.source.fields == {"event_time": "$timestamp"}
+    assert "day-first" in unclear.notes[0]
+
+
+def test_a_few_broken_records_do_not_decide_a_type() -> None:
+    suggestion = suggested([{"at": NOON, "speed": 1.5}] * 99 + [{"at": NOON, "speed": "fast"}])
+    assert suggestion.schema["fields"][1] == {"name": "speed", "type": "double"}
+    assert suggestion.notes[-1].startswith("1 of 100 sampled records would become dead letters, such as: field speed")
+
+
+def test_records_without_any_time_are_refused() -> None:
+    with pytest.raises(InferenceError, match="no timestamps"):
+        suggested([{"id": 1}], timestamp=-1)
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        (b' {"a": 1}\n', "json"),
+        (b'\0\0\0\0\2{"a": 1}', "json"),
+        (b"\0\0\0\0\1\2", "avro"),
+        (b"\0\0\0\0\2\0", "protobuf"),
+    ],
+)
+def test_the_format_is_detected(value: bytes, expected: str) -> None:
+    batches = [source_records([None, b"garbage", value])]
+    assert detect_format("t", batches, lambda schema_id: "AVRO" if schema_id == 1 else "PROTOBUF") == expected
+
+
+@pytest.mark.parametrize(("value", "message"), [(None, "no records with values"), (b"a,b", "neither JSON")])
+def test_other_topics_are_refused(value: bytes | None, message: str) -> None:
+    with pytest.raises(InferenceError, match=message):
+        detect_format("t", [source_records([value])], str)
