@@ -1,11 +1,12 @@
-"""Electricity consumption per meter and hour, local day and month."""
+"""Electricity consumption per meter and hour, local day and month, and per building and day."""
 
 from datetime import timedelta
 from pathlib import Path
 
-from fluvial import Calendar, Count, Declaration, Increase, Max, Pipeline, Sum, Topic, Tumbling
+from fluvial import Calendar, Count, Declaration, Increase, Lookup, Max, Pipeline, Sum, Topic, Tumbling
 
 READINGS = Topic("meter.readings", event="energy.Reading", key="meter", identity=("total",))
+METERS = Lookup("meters", key="meter", fields={"building": "string"})
 
 METER_HOUR = Pipeline(
     source=READINGS,
@@ -29,5 +30,13 @@ METER_MONTH = Pipeline(
     aggregates={"used": Sum("used"), "peak": Max("peak"), "days": Count()},
     table="meter_month",
 )
+BUILDING_DAY = Pipeline(
+    source=METER_HOUR,
+    join=METERS,
+    key="building",
+    window=Calendar("day", "Europe/Berlin"),
+    aggregates={"used": Sum("used")},
+    table="building_day",
+)
 
-DECLARATION = Declaration((METER_HOUR, METER_DAY, METER_MONTH), schema_dir=Path(__file__).parent)
+DECLARATION = Declaration((METER_HOUR, METER_DAY, METER_MONTH, BUILDING_DAY), schema_dir=Path(__file__).parent)

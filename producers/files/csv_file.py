@@ -78,6 +78,10 @@ class CsvFile:
         """The file that is read."""
         return self._file
 
+    def read_lines_of_units(self) -> None:
+        """Take lines without numbers below the header for data."""
+        self._layout = self._layout.without_units()
+
     def missing(self, columns: Sequence[str]) -> list[str]:
         """Return the columns that are not in the header.
 

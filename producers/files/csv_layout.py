@@ -26,6 +26,7 @@ SAMPLE_ROWS = 1_000
 MAX_TITLE_ROWS = 50
 MAX_UNIT_ROWS = 3
 MAX_DATES_IN_METADATA = 3
+_AS_UNITS = "skipped, as units"
 _NAMES = {",": "comma", ";": "semicolon", "\t": "tab", "|": "vertical bar"}
 
 # Excel reads the delimiter from a first line such as "sep=;".
@@ -50,7 +51,7 @@ class CsvLayout:
 
     ``repeated`` are the names of several columns, which are numbered in ``header``. ``line`` is the text of the header; a
     file that consists of several exports has it several times. In an ``annotated`` file, lines with # precede each one.
-    ``units`` are those in the lines below the header, or "", for each column.
+    ``units`` are those in the lines below the header, or "", for each column; ``unit_rows`` is the number of these lines.
     """
 
     delimiter: str
@@ -61,6 +62,12 @@ class CsvLayout:
     line: bytes = b""
     annotated: bool = False
     units: tuple[str, ...] = ()
+    unit_rows: int = 0
+
+    def without_units(self) -> "CsvLayout":
+        """Return the layout in which all lines below the header are data."""
+        findings = tuple(finding for finding in self.findings if not finding.endswith(_AS_UNITS))
+        return replace(self, skipped=self.skipped - self.unit_rows, findings=findings, units=(), unit_rows=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,6 +132,7 @@ def infer_layout(
         best.rows[best.header],
         annotated,
         tuple(next(filter(None, map(known_unit, column)), "") for column in zip(*below_header, strict=False)),
+        units,
     )
 
 
@@ -329,5 +337,5 @@ def _findings(found: _Reading, expected: str, units: int) -> tuple[str, ...]:
     if units:
         first, last = found.line[found.header + 1], found.line[found.header + units]
         where = f"line {first} has" if first == last else f"lines {first} to {last} have"
-        notes.append(f"{where} no values and {'is' if first == last else 'are'} skipped, as units")
+        notes.append(f"{where} no values and {'is' if first == last else 'are'} {_AS_UNITS}")
     return tuple(notes)

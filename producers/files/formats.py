@@ -60,6 +60,7 @@ class ReadOptions:
         decimal: the decimal separator of numbers in the texts of a spreadsheet.
         explode: paths of lists whose items are the rows, outer lists first. Lists side by side are separated by commas.
         time_columns: ``FIRST..LAST``, the columns whose names are times.
+        may_have_units: whether lines without numbers below the header of a table are units; otherwise they are data.
     """
 
     kind: Format | None = None
@@ -70,6 +71,7 @@ class ReadOptions:
     decimal: DecimalSeparator | None = None
     explode: tuple[str, ...] = ()
     time_columns: str | None = None
+    may_have_units: bool = True
 
 
 def open_sources(files: Sequence[InputFile], options: ReadOptions) -> list[SourceFile]:
@@ -79,6 +81,9 @@ def open_sources(files: Sequence[InputFile], options: ReadOptions) -> list[Sourc
         ImportFileError: a file has a format that cannot be read, or the options do not fit it.
     """
     sources = [open_reader(file, options) for file in files]
+    for source in sources:
+        if isinstance(source, CsvFile) and not options.may_have_units:
+            source.read_lines_of_units()
     if options.time_columns is not None:
         sources = [TimeColumns(source, options.time_columns) for source in sources]
     return [PathColumns(source) for source in sources]

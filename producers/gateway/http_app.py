@@ -23,6 +23,7 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from fluvial.declare.lookups import TOPIC_PREFIX
 from fluvial.metrics import READY, ServiceCollector, gauge, new_registry, render
 from fluvial.producers.convert.mapping import PayloadMapping
 from fluvial.producers.gateway.bodies import (
@@ -161,6 +162,10 @@ def http_app(
             return cloud_events_consent(request) or await wrong_method(request, Exception())
         return await respond("http", _published(request), rejection_response, failure_response)
 
+    async def store_versions(request: Request) -> Response:
+        request.path_params["topic"] = TOPIC_PREFIX + request.path_params["name"]
+        return await publish(request)
+
     async def _published(request: Request) -> Response:
         CALLER.set(request.headers.get(TRACEPARENT, ""))
         if is_aws_confirmation(request):
@@ -238,13 +243,16 @@ def http_app(
         response = problem_response(
             405, "unknown-method", f"{request.method} is not allowed for this path; see /openapi.json"
         )
-        response.headers["Allow"] = "POST" if request.url.path.endswith(("/events", "/write")) else "GET, HEAD"
+        response.headers["Allow"] = (
+            "POST" if request.url.path.endswith(("/events", "/versions", "/write")) else "GET, HEAD"
+        )
         return response
 
     return Starlette(
         routes=[
             Route("/v1/topics/{topic}/events", publish, methods=["POST", "OPTIONS"]),
             Route("/v1/topics/{topic}/events/", publish, methods=["POST"]),  # AWS IoT appends "/?confirmationToken=…"
+            Route("/v1/lookups/{name}/versions", store_versions, methods=["POST"]),
             *influx_routes(ingest, authenticate, max_body_bytes),
             Route("/healthz", healthz),
             Route("/readyz", readyz),

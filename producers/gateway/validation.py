@@ -184,7 +184,7 @@ class EventValidator:
         return self._privacy.changes
 
     def is_plausible_time(self, time_ms: float, now_ms: int) -> bool:
-        """Return whether a clock that is set, and not too far ahead, can have shown this time. `_check` has the same rule."""
+        """Return whether a clock that is set, and not too far ahead, can have shown this time. `_check_times` has that rule."""
         return not UNSET_CLOCK_MS.start <= time_ms < UNSET_CLOCK_MS.stop and time_ms <= now_ms + self._max_ahead_ms
 
     def warm_up(self) -> None:
@@ -237,7 +237,7 @@ class EventValidator:
         if len(rows) < n:
             columns = {name: take(c, rows) for name, c in columns.items()}
         columns = self._privacy.apply(with_normal_hashtags(columns), self.fields)
-        keys = as_key_text(columns[self.key])
+        keys = self._record_keys(columns)
         return self._reject_oversized(keys, self._encoder.encode(columns), _rejected_events(invalid), rows)
 
     def from_framed(self, values: Spans, now_ms: int, *, prefix: str = "") -> ValidatedBatch:
@@ -257,13 +257,19 @@ class EventValidator:
         for e in events.errors:
             invalid.mark_row(e.row, f"{e.error_type}: {e.message}")
         invalid.mark(~events.ok, "null")
-        if self._privacy.changes or with_normal_hashtags(events.columns) is not events.columns:
+        if not self._keeps_payloads(events.columns):
             return self.from_columns(events.columns, now_ms, invalid, prefix=prefix)
         self._check(events.columns, invalid, now_ms, prefix)
         rows, keys = invalid.good.nonzero()[0], as_key_text(events.columns[self.key])
         if len(rows) < n:
             keys, values = keys.take(rows), values.take(rows)
         return self._reject_oversized(keys, values, _rejected_events(invalid), rows)
+
+    def _keeps_payloads(self, columns: Mapping[str, Column]) -> bool:
+        return not self._privacy.changes and with_normal_hashtags(columns) is columns
+
+    def _record_keys(self, columns: Mapping[str, Column]) -> Spans:
+        return as_key_text(columns[self.key])
 
     def _check(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int, prefix: str) -> None:
         for name in self._not_empty:
@@ -275,6 +281,12 @@ class EventValidator:
         for name, column in columns.items():
             if isinstance(column, Doubles):
                 invalid.mark(column.valid & ~np.isfinite(column.values), f"{name}: not a finite number")
+        self._check_times(columns, invalid, now_ms)
+        if prefix:
+            keys = as_key_text(columns[self.key])
+            invalid.mark(~_starts_with(keys, prefix.encode()), f"{self.key}: this API key may only publish {prefix}…")
+
+    def _check_times(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int) -> None:
         time = columns[self.time_field]
         assert isinstance(time, Longs)
         if np.count_nonzero(time.values < UNSET_CLOCK_MS.stop):
@@ -283,9 +295,6 @@ class EventValidator:
             invalid.mark(unset, f"{self.time_field}: {UNSET_CLOCK}")
         ahead = time.values > now_ms + self._max_ahead_ms
         invalid.mark(ahead, f"{self.time_field}: more than {self._max_ahead_ms // 1000} s ahead of the gateway's clock")
-        if prefix:
-            keys = as_key_text(columns[self.key])
-            invalid.mark(~_starts_with(keys, prefix.encode()), f"{self.key}: this API key may only publish {prefix}…")
 
     def _reject_oversized(self, keys: Spans, values: Spans, rejected: list[RejectedEvent], rows: I64) -> ValidatedBatch:
         large = values.length > MAX_EVENT_BYTES

@@ -230,10 +230,14 @@ def _report_unrepairable(job: AnyJob, settlement: Settlement) -> None:
     if len(entries):
         log.warning(
             "%s[%d]: %s cannot repair rows from %s to %s: the log no longer has all their events, or these are in several "
-            "partitions; use `fluvial replay` with --archive or --across-partitions",
+            "partitions; use %s",
             job.pipeline.source,
             job.partition,
             job.pipeline.name,
             readable_utc(int(entries["first"].min())),
             readable_utc(int(max(entries["first"].max(), entries["last"].max()))),
+            # A replay would not delete the rows under former keys.
+            "`fluvial apply --rebuild` with worker.archive"
+            if job.pipeline.is_selected_by_join
+            else "`fluvial replay` with --archive or --across-partitions",
         )

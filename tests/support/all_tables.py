@@ -17,6 +17,9 @@ EXAMPLES = sorted(str(path) for path in (Path(__file__).parents[2] / "examples")
 AUTHORS = [f"author-{number}" for number in range(20)]
 HASHTAGS = ("news", "music", "coffee", "trains", "sale")
 TEXT_SCORES = {"I love this": 1.0, "So slow today": -0.5, "Any news?": 0.0}
+# The versions of the lookup `meters`: those that the events are first joined with, and backdated ones.
+FIRST_BUILDINGS = {"flat-1": "north", "flat-2": "south"}
+BACKDATED_BUILDINGS = {"flat-0": "east", "flat-2": "north"}
 
 Event = dict[str, Any]
 
@@ -162,6 +165,8 @@ STATEMENTS = {
     "meter_day": _METER_DAY,
     "meter_month": f"""SELECT meter, {_local("month")}, sum(used) AS used, max(peak) AS peak, count(*) AS days
         FROM {_rows(_METER_DAY)} GROUP BY ALL""",
+    "building_day": f"""SELECT if(meter = 'flat-0', 'east', 'north') AS building, {_local("day")}, sum(used) AS used
+        FROM {_rows(_METER_HOUR)} GROUP BY ALL""",
     "tag_hour": _TAG_HOUR,
     "tag_surprise": _TAG_SURPRISE,
     "trends": f"SELECT window_start, window_end, {_trends('hashtags', 3)} AS trends FROM ({_TAG_SURPRISE}) GROUP BY ALL",

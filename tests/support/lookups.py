@@ -1,16 +1,25 @@
 """Lookups of a small utility, a worker in memory that gets their versions at any time, and the same join in SQL."""
 
+import json
 import random
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 
 from fluvial import Declaration, Lookup, Topic
+from fluvial.cassandra import connected
 from fluvial.declare.durations import MINUTE_MS
+from fluvial.oracle.comparison import TableReader
+from fluvial.settings import Settings
+from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.lookups import mark_record
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.testing.memory import _primary_key, _rows, append_versions, lookups_in_memory
+from support import sql
+from support.commands import Commands, environment
+from support.deployment import configured
 from support.repairs import Place, SteppedWorker
 
 Version = Mapping[str, Any]
@@ -133,3 +142,61 @@ class LookupWorker(SteppedWorker):
                 place = pipeline.name, _primary_key(pipeline, row), row["source_offset"], self._is_repairing
                 assert self._written.setdefault(place, row) == row, (self._written[place], row)
         super()._write_rows(output)
+
+
+DEPLOYED = """
+from fluvial import Pipeline, Tumbling
+from support.lookups import METERS, READINGS, declare
+
+TOTALS = {"window": Tumbling(600_000), "join": METERS, "value": "used", "aggregates": ("count", "sum")}
+DECLARATION = declare(
+    Pipeline(READINGS, key="building", table="by_building", **TOTALS),
+    Pipeline(READINGS, key=("meter", "tariff"), table="by_tariff", **TOTALS),
+)
+"""
+# Imports and the gateway take earlier times for those of a clock that is not set.
+START_MS = 1_772_409_600_000
+
+
+class DeployedLookup:
+    """Two pipelines that join `METERS` on real servers, and the commands that feed them."""
+
+    def __init__(self, settings: Settings, folder: Path, rng: random.Random) -> None:
+        (folder / "declaration.py").write_text(DEPLOYED)
+        worker = {"declarations": str(folder / "declaration.py"), "shipped": False, "instance_id": "only"}
+        self.settings = configured(settings, kafka={"partitions": 2}, worker=worker)
+        self.commands = Commands(environment(self.settings, PYTHONPATH=str(Path(__file__).parents[1])), folder)
+        self.readings = [one | {"event_time": START_MS + one["event_time"]} for one in random_readings(rng, 200)]
+        self.versions: list[Version] = []
+        self._rng = rng
+        self.commands.run("init", "--quiet")
+
+    def import_readings(self) -> None:
+        self.commands.run("import", READINGS.name, self._write("readings", self.readings), "--complete")
+
+    def load_versions(self, count: int) -> str:
+        """Load random versions, and return what the command prints."""
+        versions = [dict.fromkeys(METERS.fields) | random_version(self._rng, METERS) for _ in range(count)]
+        # In files, an empty text is null.
+        versions = [v | {"valid_from": START_MS + v["valid_from"], "building": v["building"] or None} for v in versions]
+        self.versions += versions
+        return self.commands.run("lookups", "load", "meters", self._write("meters", versions), "--last-line-wins").out
+
+    def differences(self) -> list[str]:
+        """Compare the tables with SQL."""
+        tables, problems = {"readings": self.readings, "meters": versions_table(METERS, self.versions)}, []
+        with connected(self.settings.cassandra, "read") as session:
+            for pipeline in load_catalog(self.settings).pipelines:
+                statement = sql.table_sql(pipeline, joined_sql("SELECT DISTINCT * FROM readings", [METERS]))
+                expected = sql.query(statement, **tables)
+                rows = [
+                    row.columns for row in TableReader(session, self.settings.cassandra.keyspace, pipeline.name).rows()
+                ]
+                assert len(expected) > 3
+                problems += sql.differences(pipeline.key, rows, expected)
+        return problems
+
+    def _write(self, name: str, rows: Sequence[Version]) -> str:
+        path = self.commands.folder / f"{name}.ndjson"
+        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
+        return str(path)

@@ -5,7 +5,7 @@ Rows are read at a consistency level, or from each replica separately.
 
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import cached_property, partial
 from typing import Any
@@ -355,6 +355,8 @@ class Auditor:
             ledger, positions = self._ledger(), self._sources()
             accounts = self._check_accounts(ledger, positions, self._count_records(ledger, positions))
             return Audit(tuple(accounts), split_topics=self._split_topics(()))
+        if any(pipeline.join for pipeline in self._pipelines):
+            return self._audit_without_joins(rows)
         cassandra = self._settings.cassandra
         with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
             # Fail early if a node does not answer: recomputing takes long.
@@ -374,6 +376,23 @@ class Auditor:
         }
         lines = tuple(self._check_accounts(ledger, positions, present))
         return Audit(lines, tables, dict(self._ledger_differences(ledger, recomputed)), self._split_topics(tables))
+
+    def _audit_without_joins(self, rows: RowAuditOptions) -> Audit:
+        """Check only the ledger of the pipelines that join lookups: the oracle has no versions."""
+        joining, others = ([p.name for p in self._pipelines if bool(p.join) == joins] for joins in (True, False))
+        if not others:
+            raise AuditError(
+                f"the rows of {joining[0]} cannot be recomputed, because it joins a lookup",
+                hint=f"omit --recompute; `fluvial replay {joining[0]} --dry-run` compares its rows with the log",
+            )
+        recomputed, counted = (
+            Auditor(self._settings, self._catalog, names, self._report, self._partitions).audit(options)
+            for names, options in ((others, rows), (joining, None))
+        )
+        note = "the rows of {} were not recomputed, because it joins a lookup"
+        lines = [replace(line, notes=(*line.notes, note.format(line.pipeline))) for line in counted.lines]
+        split_topics = {split.topic: split for split in (*counted.split_topics, *recomputed.split_topics)}
+        return replace(recomputed, lines=(*recomputed.lines, *lines), split_topics=tuple(split_topics.values()))
 
     def _split_topics(self, tables: Sequence[AuditedRows]) -> tuple[SplitTopic, ...]:
         """Return the topics with split keys that the checkpoints show, or else the recomputed windows."""

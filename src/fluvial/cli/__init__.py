@@ -38,6 +38,7 @@ COMMAND_FILES = (
     "explain",
     "import_",
     "infer",
+    "lookups",
     "run",
     "keys",
     "publish",
@@ -53,7 +54,7 @@ COMMAND_FILES = (
 
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Run": ("run", "worker", "sink", "ticker", "copier"),
-    "Ingest": ("gateway", "push", "feed", "import", "infer", "simulate"),
+    "Ingest": ("gateway", "push", "feed", "import", "lookups", "infer", "simulate"),
     "Query": ("query", "plot", "series", "tables", "api"),
     "Operate": (
         "init", "plan", "apply", "explain", "compile", "status", "doctor", "config", "keys", "alerts", "dead-letters",
@@ -100,6 +101,11 @@ NEEDS: "dict[str, Needs]" = {
     "keys list": NOTHING,
     "keys revoke": NOTHING,
     "ledger": KAFKA,
+    "lookups delete": EVENTS,
+    "lookups history": EVENTS,
+    "lookups load": EVENTS,
+    "lookups set": EVENTS,
+    "lookups show": EVENTS,
     "plan": ALL,
     "plot": CASSANDRA,
     "promote": ALL,

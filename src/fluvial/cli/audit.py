@@ -38,7 +38,7 @@ UNCHECKED_OUTCOMES = {
 }
 
 COLUMNS = ("records", "ticks", "aggregated", "duplicates", "late", "dead_lettered")
-OPTIONAL_COLUMNS = ("filtered", "skipped", "repaired", "repair_pending", "unrepairable")
+OPTIONAL_COLUMNS = ("filtered", "unmatched", "skipped", "repaired", "repair_pending", "unrepairable")
 
 
 def register(app: typer.Typer) -> None:
@@ -335,10 +335,10 @@ def ledger(
     Every record is accounted for: records = ticks + aggregated + duplicates + late + dead-lettered + filtered.
 
     The counts are from the workers' newest checkpoints. BEHIND counts newer records in the log. Some columns are
-    shown only if needed: FILTERED counts events that a pipeline's `where` drops, SKIPPED offsets that were deleted before
-    they were read and that an operator decided to skip. REPAIRED, REPAIR-PENDING and UNREPAIRABLE count late events
-    and corrections of upstream rows that are in their rows, will be, or cannot be. The exit code is 1 if the counts do not
-    add up.
+    shown only if needed: FILTERED counts events that a pipeline's `where` drops, and the UNMATCHED ones to which no
+    version of a lookup gave a key when they were read. SKIPPED are offsets that were deleted before they were read and that
+    an operator decided to skip. REPAIRED, REPAIR-PENDING and UNREPAIRABLE count late events and corrections of upstream
+    rows or lookups that are in their rows, will be, or cannot be. The exit code is 1 if the counts do not add up.
 
     Example: fluvial ledger --by-partition
     """

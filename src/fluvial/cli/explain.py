@@ -95,6 +95,7 @@ def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, An
         "stream_join": rekey and rekey.join and {"topic": rekey.source, "description": rekey.join.describe()},
         "repartition": rekey and {"topic": rekey.topic, "record_key": list(rekey.key)},
         "explode": selection.explode or (rekey and rekey.explode),
+        "lookups": [lookup.describe() for lookup in pipeline.join],
         "is_filtered": selection.where is not None,
         "computed": [computed.name for computed in selection.computed],
         "key": list(pipeline.key),
@@ -161,6 +162,7 @@ def _facts(reader: dict[str, Any]) -> list[tuple[str, str]]:
     facts = {
         "joins": reader["stream_join"] and "{description}, in {topic}".format(**reader["stream_join"]),
         "explode": reader["explode"],
+        "lookups": ", then ".join(reader["lookups"]),
         "filter": reader["is_filtered"] and "yes",
         "computed": ", ".join(reader["computed"]),
         "repartition": repartition

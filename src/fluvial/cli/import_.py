@@ -176,7 +176,9 @@ def import_(
     request = _request(maps or [], constants or [], hashes or [], melt or [], null)
     request = replace(
         request,
-        times=TimeRules(None if timezone is None else _zone(timezone), time_unit, check_format(time_format)),
+        times=TimeRules(
+            None if timezone is None else parse_zone_option(timezone), time_unit, check_format(time_format)
+        ),
         decimal=decimal,
     )
     if encoding is not None:
@@ -184,7 +186,7 @@ def import_(
     options = ReadOptions(kind, delimiter, encoding, header_line, sheet, decimal, tuple(explode or ()), time_columns)
     inputs = input_files(files, member)
     sources = open_sources(inputs, options)
-    _print_findings(sources)
+    print_findings(sources)
     try:
         plan = import_plan(into, request, sources)
     except ImportFileError as e:
@@ -270,15 +272,16 @@ def _request(
     from fluvial.producers.files.import_plan import ImportRequest
 
     return ImportRequest(
-        columns=_pairs("--map", maps),
-        constants=_pairs("--constant", constants),
-        hashes={f: tuple(columns.split(",")) for f, columns in _pairs("--hash", hashes).items()},
+        columns=parse_pairs("--map", maps),
+        constants=parse_pairs("--constant", constants),
+        hashes={f: tuple(columns.split(",")) for f, columns in parse_pairs("--hash", hashes).items()},
         melt=tuple(melt),
         nulls=DEFAULT_NULLS if null is None else tuple(null),
     )
 
 
-def _pairs(option: str, texts: Sequence[str]) -> dict[str, str]:
+def parse_pairs(option: str, texts: Sequence[str]) -> dict[str, str]:
+    """Return texts of the form FIELD=… by field. ``option`` names them in errors."""
     pairs: dict[str, str] = {}
     for text in texts:
         field, equals, value = text.partition("=")
@@ -290,7 +293,8 @@ def _pairs(option: str, texts: Sequence[str]) -> dict[str, str]:
     return pairs
 
 
-def _zone(name: str) -> tzinfo:
+def parse_zone_option(name: str) -> tzinfo:
+    """Return the zone of ``--timezone``."""
     from fluvial.producers.convert.times import parse_zone
 
     try:
@@ -299,7 +303,7 @@ def _zone(name: str) -> tzinfo:
         raise typer.BadParameter(str(error), param_hint="--timezone") from None
 
 
-def _print_findings(sources: Sequence["SourceFile"]) -> None:
+def print_findings(sources: Sequence["SourceFile"]) -> None:
     """Print what was inferred about the files, each finding once."""
     paths: dict[str, list[Path]] = {}
     for source in sources:

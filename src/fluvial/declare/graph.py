@@ -85,6 +85,7 @@ class Catalog:
         self.alerts = tuple(rule for declaration in declarations for rule in declaration.alerts)
         self._schemas = planner.schemas
         self.lookups = collect_lookups(self.declarations, self.pipelines)
+        self._schemas |= {self.kafka.topic(lookup.topic): version_schema(lookup) for lookup in self.lookups.values()}
         check_rules(self.alerts, {p.name: (p.key, self._schemas[p.result_topic]) for p in self.pipelines})
         by_name = {p.name: p for p in self.pipelines}
         for rule in self.alerts:
@@ -147,7 +148,7 @@ class Catalog:
         return list(dict.fromkeys(topic for p in self.pipelines for topic in p.copy_topics or (p.source,)))
 
     def schema_of(self, topic: str) -> dict[str, Any]:
-        """Return the Avro schema of an event, rekeyed or result topic.
+        """Return the Avro schema of an event, rekeyed, result or lookup topic.
 
         Raises:
             SchemaError: the graph has no such topic.

@@ -11,7 +11,7 @@ from fluvial.errors import PipelineError
 
 LookupType = Literal["string", "long", "double", "boolean"]
 
-VALID_FROM, VALID_TO, DELETED = "valid_from", "valid_to", "deleted"
+VALID_FROM, VALID_TO, DELETED, STORED_AT = "valid_from", "valid_to", "deleted", "stored_at"
 TOPIC_PREFIX = "fluvial.lookup."
 
 # Valid in SQL, as the name of an Avro record, and in that of a topic.
@@ -103,5 +103,5 @@ def _check_field_name(name: object, what: str) -> None:
         raise PipelineError(
             f"{what}: {name!r} is no name for a field", hint="use letters, digits and single underscores"
         )
-    if name in (VALID_FROM, VALID_TO, DELETED):
+    if name in (VALID_FROM, VALID_TO, DELETED, STORED_AT):
         raise PipelineError(f"{what}: every version has a field {name} already", hint="remove it, or use another name")

@@ -19,6 +19,7 @@ TIMEOUT_SECONDS = 30.0
 # Kafka's default, for services that do not show the setting.
 SEGMENT_MS = 7 * 86_400_000
 UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
+UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,6 +17,7 @@ from fluvial.cassandra import DRIVER_ERRORS, connected
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
 from fluvial.erasure.remaining import (
+    UNTIL_COMPACTION,
     UNTIL_REPROCESSING,
     Remaining,
     columns_naming,
@@ -47,6 +48,7 @@ from fluvial.transport.erased import (
     store_erased,
     without_erased,
 )
+from fluvial.transport.messages import write_records
 from fluvial.transport.reading import PartitionId
 
 
@@ -95,6 +97,8 @@ class Erasure:
         self._expected = ExpectedRows(name)
         self._tables: list[TableRows] = []
         self._archived: list[tuple[Place, str]] = []
+        # The record keys of its versions, by the topic of each lookup.
+        self._version_keys: dict[str, list[str]] = defaultdict(list)
 
     def find(self, report: ReportProgress = no_report) -> list[Found]:
         """Return what is stored and not erased yet, place by place.
@@ -127,6 +131,8 @@ class Erasure:
                 report(ProgressStep("archive", f"{topic} in {place}"))
                 erase_archived(place, topic, matchers[topic].in_archived)
         windows = self._delete_rows(report)
+        for topic, keys in self._version_keys.items():
+            write_records(kafka, topic, dict.fromkeys(keys))
         # At last: if one of the other steps fails, the next run must find these records again.
         offsets = {place: np.sort(np.concatenate(parts)) for place, parts in self._offsets.items()}
         store_erased(kafka, offsets, self._settings.worker.generation, windows)
@@ -138,7 +144,8 @@ class Erasure:
             TransportError: Kafka does not answer.
         """
         now_ms = time.time_ns() // 1_000_000
-        published_ms = {topic.name: now_ms for topic in self._topics if topic.name in self._topics_with_id}
+        with_id = [topic for topic in self._topics if topic.name in self._topics_with_id]
+        published_ms = {topic.name: now_ms for topic in with_id if not topic.lookup_field}
         published_ms |= dict.fromkeys(self._topics_of_open_windows(), now_ms + self._longest_open_ms())
         aggregates = []
         for pipeline in self._affected_pipelines():
@@ -149,6 +156,7 @@ class Erasure:
                     published_ms[pipeline.result_topic] = now_ms + pipeline.idle_timeout_ms
         return [
             *remaining_in_topics(self._settings.kafka, published_ms),
+            *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
             # They keep the names of keys after all records have expired, so nothing shows that they do not have the id.
             Remaining(self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group)), UNTIL_REPROCESSING),
             *aggregates,
@@ -193,7 +201,11 @@ class Erasure:
         records = without_erased(records, self._erased_before)
         if len(records):
             self._offsets[records.topic, records.partition].append(records.offset)
-            if matcher.topic.wraps is None and not matcher.topic.is_alerts:
+            if matcher.topic.lookup_field:
+                self._version_keys[records.topic] += [
+                    (key or b"").decode(errors="replace") for key in records.key.tolist()
+                ]
+            elif matcher.topic.wraps is None and not matcher.topic.is_alerts:
                 self._add_windows(matcher, records)
         return len(records)
 

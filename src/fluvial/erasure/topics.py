@@ -47,6 +47,7 @@ class SearchedTopic:
         is_keyed_by_id: whether a record key can be the id. That also finds ticks, and records that cannot be decoded.
         is_alerts: whether its values are alerts, whose key contains the id.
         wraps: the topic whose records are the payloads of these late events or dead letters.
+        lookup_field: if these are the versions of a lookup, the field that has the id there.
     """
 
     name: str
@@ -54,10 +55,11 @@ class SearchedTopic:
     is_keyed_by_id: bool
     is_alerts: bool = False
     wraps: "SearchedTopic | None" = None
+    lookup_field: str = ""
 
 
 def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
-    """Return all topics whose records have a field: events, their copies, rows, alerts, late events and dead letters."""
+    """Return all topics whose records have a field: events, their copies, rows, alerts, late events, dead letters, lookups."""
     record_keys: dict[str, tuple[str | None, ...]] = {
         name: (topic.key,) for name, topic in catalog.event_topics.items()
     }
@@ -72,6 +74,11 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
                 topics[topic.name] = SearchedTopic(topic.name, schema, wrapped.is_keyed_by_id, wraps=wrapped)
         elif topic.role == "alerts":
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, is_alerts=True)
+        elif topic.role == "lookup":
+            lookup = catalog.lookups[topic.schema["name"]]
+            joined_on = {other.event_field for p in catalog.pipelines for other in p.join if other.name == lookup.name}
+            if _id_columns(topic.schema, name := lookup.key if field in joined_on else field):
+                topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, lookup_field=name)
         elif _id_columns(topic.schema, field):
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, record_keys.get(topic.name) == (field,))
     if field == "author_id":  # feeds write it, but no pipeline has to read it
@@ -105,7 +112,7 @@ class RecordMatcher:
         self._subject = subject
         self._ids = [text.encode() for text in subject.ids]
         self._pipelines = pipelines
-        self._columns = _id_columns(topic.schema, subject.field)
+        self._columns = _id_columns(topic.schema, topic.lookup_field or subject.field)
         self._decoder = Decoder(dict(topic.schema), schemas)
         self._wrapped = RecordMatcher(topic.wraps, subject, pipelines, schemas) if topic.wraps else None
 

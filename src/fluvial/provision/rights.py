@@ -18,6 +18,7 @@ from confluent_kafka.admin import (
 )
 
 from fluvial.declare.graph import Catalog
+from fluvial.declare.lookups import starts_topic
 from fluvial.declare.plans import plan_topics
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
@@ -108,6 +109,12 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     worker_output += [p.source for p in watched]
     # Ticks close the windows of silent keys.
     worker_output += [p.source for p in pipelines if is_closed_by_ticks(plans[p.source], p)]
+    lookups = [t for t, role in names.items() if role == "lookup"]
+    joined = [kafka.topic(lookup.topic) for p in pipelines for lookup in p.join]
+    # Workers and replays mark new versions there.
+    marked = [p.source for p in pipelines if p.join]
+    worker_output += marked
+    starts = [kafka.topic(starts_topic(worker))] if marked else []
     provisioned = [s.name for s in topic_specs(catalog, kafka, worker)]
     copied = catalog.external_topics(settings.worker.pipelines)
     sources, copiers = [t.source.topic for t in copied if t.source], [copier_id(kafka, t.name) for t in copied]
@@ -124,12 +131,12 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (_topics(provisioned, "Create", "Describe", "DescribeConfigs"), _topics(sources, "Describe")),
             tuple(CqlGrant(p) for p in ("CREATE", "ALTER", "SELECT", "MODIFY")),
         ),
-        ServiceRights("gateway", (_topics(events, "Write"),)),
+        ServiceRights("gateway", (_topics([*events, *lookups], "Write"),)),
         ServiceRights(
             "import",
             (
-                _topics(events, "Read", "Write"),
-                _topics([checkpoints, deployment], "Read"),
+                _topics([*events, *lookups], "Read", "Write"),
+                _topics([checkpoints, deployment, *([erased] if lookups else [])], "Read"),
                 _groups([checkpoint_readers, readers["topics"]], "Describe"),
             ),
         ),
@@ -144,9 +151,9 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         ServiceRights(
             "worker",
             (
-                _topics(plans, "Read"),
+                _topics([*plans, *joined], "Read"),
                 _topics(worker_output, "Write"),
-                _topics([checkpoints, deployment], "Read", "Write"),
+                _topics([checkpoints, deployment, *starts], "Read", "Write"),
                 _groups([worker], "Read"),
                 _groups([checkpoint_readers, readers["topics"], *([sink] if watched else [])], "Describe"),
                 _topics([erased], "Read"),
@@ -187,7 +194,8 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
                 _topics(
                     [*events, *rekeyed, erased, deployment, *(t for t, role in names.items() if role == "late")], "Read"
                 ),
-                _topics([*results, *row_copies, *(p.source for p in watched)], "Read", "Write"),
+                _topics([*results, *row_copies, *marked, *(p.source for p in watched)], "Read", "Write"),
+                _topics(joined, "Read"),
                 _groups([sink, readers["topics"]], "Describe"),
             ),
             tuple(CqlGrant(p) for p in ("SELECT", "MODIFY", "CREATE", "DROP")),
@@ -195,7 +203,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         ServiceRights(
             "dead-letters",
             (
-                _topics(names, "Read", "Write", "DescribeConfigs"),
+                _topics(names.keys() - lookups, "Read", "Write", "DescribeConfigs"),
                 _topics([handled], "Read", "Write", "DescribeConfigs"),
                 _topics([erased], "Read"),
                 _groups([readers["topics"]], "Describe"),
@@ -206,7 +214,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             "erase",
             (
                 _topics([*names, kafka.topic(DELETIONS)], "Read", "DescribeConfigs"),
-                _topics([erased], "Read", "Write"),
+                _topics([erased, *lookups], "Read", "Write"),
                 _topics([deployment], "Read"),
                 _groups([readers["topics"]], "Describe"),
             ),

@@ -29,6 +29,7 @@ from fluvial.records import RecordColumns, RowError, before_offset
 from fluvial.replay.cascade import Cascade, new_encoder
 from fluvial.replay.erased import erased_for
 from fluvial.replay.latest import LatestReplay
+from fluvial.replay.lookups import load_join, mark_positions
 from fluvial.replay.plan import (
     ReplayPlan,
     ReplayRequest,
@@ -63,6 +64,7 @@ from fluvial.replay.writing import (
     wait_for_sink,
 )
 from fluvial.settings import Settings, WorkerSettings
+from fluvial.stream_apps.operators.lookups import LookupJoin
 from fluvial.stream_apps.operators.row_selection import Corrections, live_corrections, new_selection
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.operators.windows import exported_states
@@ -137,8 +139,10 @@ class PartitionReader:
         upstream_partitions: int,
         erased: ErasedOffsets = NOTHING_ERASED,
         generation: int = 0,
+        join: LookupJoin | None = None,
     ) -> None:
-        """``generation`` is that of the pipeline's workers."""
+        """``generation`` is that of the pipeline's workers, and ``join`` has its lookups."""
+        self._join = join
         self._plan = plan
         self._erased = erased
         self._decoder = decoder
@@ -179,7 +183,7 @@ class PartitionReader:
                 self._plan.pipeline, self._corrections, generation=self._generation, upstream_partitions=upstream
             )
         self._last_offset = int(records.offset[-1])
-        batch, rejections = self._selection.apply(records, batch)
+        batch, rejections = self._selection.apply(records, batch if self._join is None else self._join.apply(batch))
         self.bad += len(errors) + sum(len(rejection.offsets) for rejection in rejections)
         return batch if self.versions is None else self.versions.filter_superseded(batch)
 
@@ -437,7 +441,10 @@ class ReplayRun:
                     record = await asyncio.to_thread(records.update, replace(newer, generation=record.generation))
                 scan = asyncio.create_task(self._scan(session, table, plan.span, record, spool, is_dry=dry))
                 stack.push_async_callback(_cancel, scan)
-                await self._read(plan, record, source, registry, spool)
+                join = await load_join(s.kafka, registry, plan)
+                if not dry and not self._side:
+                    await mark_positions(s.kafka, plan, join)
+                await self._read(plan, record, source, registry, spool, join)
             except ReplayError:
                 if not dry and not record.finished:  # there is nothing to resume
                     await asyncio.to_thread(records.update, replace(record, status=REFUSED))
@@ -492,7 +499,13 @@ class ReplayRun:
         create(session, table, self._side)
 
     async def _read(
-        self, plan: ReplayPlan, record: ReplayRecord, source: ReplaySource, registry: Registry, spool: RowSpool
+        self,
+        plan: ReplayPlan,
+        record: ReplayRecord,
+        source: ReplaySource,
+        registry: Registry,
+        spool: RowSpool,
+        join: LookupJoin,
     ) -> None:
         s, upstream, started = self._settings, plan.topic.upstream, time.monotonic()
         count = (await asyncio.to_thread(partition_counts, s.kafka, {upstream}))[upstream] if upstream else 0
@@ -511,7 +524,8 @@ class ReplayRun:
                 self._reading(ReadProgress(done, before + progress.total + later, progress.per_second))
 
             readers = {
-                p: PartitionReader(plan, decoder, s.worker, count, erased, record.worker_generation) for p in group
+                p: PartitionReader(plan, decoder, s.worker, count, erased, record.worker_generation, join)
+                for p in group
             }
             state, r = new_replay_state(plan, group, count), self._request
             await RangeReader(plan, readers, state.parts, workers=r.workers, rate=r.rate, report=report).read(

@@ -19,6 +19,7 @@ from fluvial.producers.gateway.auth import authenticator
 from fluvial.producers.gateway.grpc_service import LoopbackInterceptor, grpc_server, set_serving
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
+from fluvial.producers.gateway.lookups import version_validators
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
 from fluvial.producers.gateway.mqtt_delivery import RejectedMessageFile
@@ -63,6 +64,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
     mappings = load_mappings(gateway.mqtt_mappings, gateway.mqtt_time_zone)
     with Registry(settings.registry) as registry:
         topics = await asyncio.to_thread(event_validators, settings, catalog, registry)
+        lookups = await asyncio.to_thread(version_validators, settings, catalog, registry)
         full_names = {validator.topic for validator in topics.values()}
         counted = await asyncio.to_thread(partition_counts, settings.kafka, full_names)
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
@@ -72,7 +74,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
         ):
             ingest = IngestService(
                 publisher,
-                topics,
+                topics | lookups,
                 max_in_flight=gateway.max_in_flight,
                 max_in_flight_bytes=gateway.max_in_flight_bytes,
                 ack_timeout_seconds=gateway.ack_timeout_seconds,

@@ -29,7 +29,17 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import GroupProgress
 from fluvial.transport.record_batches import TICK_HEADER
-from support.all_tables import EXAMPLES, STATEMENTS, TOPICS, Event, expected_tables, random_event, table_differences
+from support.all_tables import (
+    BACKDATED_BUILDINGS,
+    EXAMPLES,
+    FIRST_BUILDINGS,
+    STATEMENTS,
+    TOPICS,
+    Event,
+    expected_tables,
+    random_event,
+    table_differences,
+)
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.programs import FLUVIAL
@@ -135,6 +145,11 @@ class PlainProducer(threading.Thread):
             self.errors.append(str(error))
 
 
+def _store_buildings(commands: Commands, buildings: dict[str, str]) -> None:
+    for meter, building in buildings.items():
+        commands.run("lookups", "set", "meters", meter, f"building={building}", "--valid-from", "1970-01-01")
+
+
 class ConvergenceTrial(Trial):
     """Workers, a sink and a ticker with their default settings, except for shorter sessions and checkpoint intervals."""
 
@@ -153,6 +168,7 @@ class ConvergenceTrial(Trial):
         stack.callback(self.processes.close)
         commands = Commands(environment(self.settings), self.folder)
         commands.run("init", "--quiet")
+        _store_buildings(commands, FIRST_BUILDINGS)
         self.catalog = load_catalog(self.settings)
         assert {pipeline.name for pipeline in self.catalog.pipelines} == STATEMENTS.keys()
         workers = [f"worker-{number}" for number in range(self.size.workers)]
@@ -167,6 +183,7 @@ class ConvergenceTrial(Trial):
         producer.with_history.set()
         self._kill_repeatedly(workers)
         assert self.wait_until(lambda: not producer.has_history, 10 * self.size.seconds)
+        _store_buildings(commands, BACKDATED_BUILDINGS)
         producer.close_windows()
         assert not producer.errors
         self._end_phase("sent")

@@ -24,6 +24,11 @@ assert isinstance(GROUP, TyperGroup)
 COMMANDS = dict(commands(GROUP))
 # Required arguments of each command, and options with which it needs the most servers.
 ARGUMENTS = {
+    "lookups delete": ["meters", "flat-1"],
+    "lookups history": ["meters"],
+    "lookups load": ["meters", "meters.csv"],
+    "lookups set": ["meters", "flat-1", "building=north"],
+    "lookups show": ["meters"],
     "alerts check": ["--correct"],
     "archive": ["iot.readings", "--to", "archive", "--decoded"],
     "audit": ["--recompute"],

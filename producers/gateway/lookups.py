@@ -1,0 +1,92 @@
+"""Validation of the versions of lookups that clients send. They take the same way as events, but have other rules."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fluvial.avro.decoder import Decoder
+from fluvial.avro.encoder import Encoder
+from fluvial.avro.registry import Registry
+from fluvial.avro.schema import SchemaSource
+from fluvial.declare.graph import Catalog
+from fluvial.declare.lookup_plans import version_schema
+from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
+from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
+from fluvial.producers.files.rejections import InvalidRows
+from fluvial.producers.gateway.validation import CachedSchemas, EventValidator, ValidatedBatch
+from fluvial.producers.lookup_versions import complete_versions, new_record_keys, version_fields, version_privacy
+from fluvial.records import Column, Spans
+from fluvial.settings import Settings
+
+
+class VersionValidator(EventValidator):
+    """Validates the versions of one lookup. Those without ``valid_from`` are valid from their receipt on. Thread-safe."""
+
+    def __init__(
+        self,
+        topic: str,
+        lookup: Lookup,
+        schema_id: int,
+        schemas: SchemaSource,
+        privacy: PrivacyRules = NO_PRIVACY_RULES,
+    ) -> None:
+        schema = version_schema(lookup)
+        super().__init__(
+            topic,
+            schema,
+            key=lookup.key,
+            event_time=VALID_FROM,
+            not_empty=frozenset({lookup.key}),
+            encoder=Encoder(schema, schema_id),
+            decoder=Decoder(schema, schemas),
+            max_ahead_ms=0,
+            privacy=privacy,
+        )
+        self.fields = version_fields(lookup)
+        self._lookup = lookup
+        self._booleans = {DELETED, *(name for name, kind in lookup.fields.items() if kind == "boolean")}
+
+    def from_objects(self, objects: Sequence[Any], now_ms: int, *, prefix: str = "") -> ValidatedBatch:
+        """See `EventValidator`. Booleans may be true and false, or 1 and 0."""
+        return super().from_objects([self._with_numbers(value) for value in objects], now_ms, prefix=prefix)
+
+    def from_json_lines(self, body: bytes, now_ms: int, *, prefix: str = "") -> None:
+        """Return None, so that the lines are parsed and passed to `from_objects`."""
+
+    def from_columns(
+        self, columns: Mapping[str, Column], now_ms: int, invalid: InvalidRows | None = None, *, prefix: str = ""
+    ) -> ValidatedBatch:
+        """See `EventValidator`."""
+        invalid = invalid or InvalidRows(len(columns[self.key]))
+        return super().from_columns(
+            complete_versions(self._lookup, columns, now_ms, invalid), now_ms, invalid, prefix=prefix
+        )
+
+    def _keeps_payloads(self, columns: Mapping[str, Column]) -> bool:
+        return False
+
+    def _check_times(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int) -> None:
+        """Accept any: a version may be valid from 1970 on, or from next year."""
+
+    def _record_keys(self, columns: Mapping[str, Column]) -> Spans:
+        return new_record_keys(len(columns[self.key]))
+
+    def _with_numbers(self, value: Any) -> Any:
+        if not isinstance(value, dict):
+            return value
+        return value | {name: int(value[name]) for name in self._booleans if isinstance(value.get(name), bool)}
+
+
+def version_validators(settings: Settings, catalog: Catalog, registry: Registry) -> dict[str, EventValidator]:
+    """Return the validator of every lookup, by the name of its topic without the prefix.
+
+    Raises:
+        SettingsError: the file of pseudonym keys is not private.
+        SchemaError: a schema is not registered, because `fluvial init` was not run.
+    """
+    validators: dict[str, EventValidator] = {}
+    for lookup in catalog.lookups.values():
+        topic = settings.kafka.topic(lookup.topic)
+        schema_id = registry.schema_id(f"{topic}-value", version_schema(lookup))
+        privacy = version_privacy(settings.gateway, catalog, lookup)
+        validators[lookup.topic] = VersionValidator(topic, lookup, schema_id, CachedSchemas(registry), privacy)
+    return validators
