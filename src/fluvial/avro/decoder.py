@@ -130,16 +130,14 @@ class Decoder:
                 column.values[rows] = column.values[rows] * factor // divisor
 
     def _entries(self, ids: I64, snapshot: _Snapshot, errors: list[RowError]) -> I64:
-        distinct, which = np.unique(ids, return_inverse=True) if len(_distinct(ids)) > 1 else (ids[:1], None)
-        entries = np.array([snapshot.entries.get(int(i), -1) for i in distinct], np.int64)
-        for i, entry in zip(distinct.tolist(), entries.tolist(), strict=True):
-            if entry < 0 and i != kernel.NO_VALUE:
+        entries = np.full(len(ids), -1, np.int64)
+        for i in _distinct(ids):
+            if (entry := snapshot.entries.get(i, -1)) >= 0:
+                entries[ids == i] = entry
+            elif i != kernel.NO_VALUE:
                 kind, text = _FRAME_ERRORS.get(i) or snapshot.refused[i]
                 errors += (RowError(int(row), STAGE, kind, text) for row in np.flatnonzero(ids == i))
-        if which is None:
-            return np.full(len(ids), entries[0] if len(entries) else -1, np.int64)
-        result: I64 = entries[which]
-        return result
+        return entries
 
     def _snapshot_for_transcoded(self) -> _Snapshot:
         """Return the program that reads the output of the transcoder."""
@@ -196,11 +194,8 @@ _FRAME_ERRORS = {
 
 
 def _distinct(ids: I64) -> list[int]:
-    if len(ids) == 0:
-        return []
-    if not np.count_nonzero(ids != ids[0]):
-        return [int(ids[0])]
-    distinct: list[int] = np.unique(ids).tolist()
+    """Return the different ids, ascending. Ticks interrupt the runs of one id, so only the first of each run is sorted."""
+    distinct: list[int] = np.unique(np.append(ids[:1], ids[1:][ids[1:] != ids[:-1]])).tolist()
     return distinct
 
 
