@@ -235,7 +235,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             await self.wait_first(waiting, timeout=timeout)
             if not self._get_active_partitions():
                 return None, None
-        if self._buffered_partitions:
+        if self._buffered_partitions or self._paused_partitions:
             # A fetch only waits for the partitions that were active at its start, and those may all be idle.
             timeout = min(timeout, FULL_BUFFER_SECONDS)
         fetched: tuple[Any, set[TP] | None] = await super()._wait_next_records(timeout)
