@@ -76,6 +76,7 @@ class Sizes:
         live_series: the series with which the search of a live case starts, by the name of its result; "" for all others.
         live_steps: the minutes of that search.
         nexmark_bids: the bids of Nexmark.
+        join_events: the orders and payments of the stream join.
         flink_slots: the numbers of slots that Flink tries. Live traffic only uses the last.
     """
 
@@ -85,6 +86,7 @@ class Sizes:
     live_series: Mapping[str, int] = field(default_factory=lambda: {"": 20_000})
     live_steps: int = 3
     nexmark_bids: int = 5_000_000
+    join_events: int = 10_000_000
     flink_slots: tuple[int, ...] = (1, 2)
 
 

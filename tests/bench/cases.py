@@ -13,6 +13,7 @@ from typing import Any
 import backfill
 import environments
 import flink_jobs
+import joins
 import jvm
 import live
 import load
@@ -314,11 +315,14 @@ for _name in nexmark.QUERIES:
     NEXMARK[f"nexmark-{_name}"] = Case(partial(nexmark.measure_fluvial, _name), _name, prepare=nexmark.prepare)
     NEXMARK[f"flink-nexmark-{_name}"] = Case(partial(nexmark.measure_flink, _name), _name)
 
+JOINS = {"join": Case(joins.measure_fluvial, "join"), "flink-join": Case(joins.measure_flink, "join")}
+
 SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,
     "peers": PEERS,
     "parts": PARTS,
     "costs": COSTS,
     "nexmark": NEXMARK,
+    "joins": JOINS,
 }
 CASES: Mapping[str, Case] = {name: case for suite in SUITES.values() for name, case in suite.items()}

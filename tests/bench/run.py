@@ -22,7 +22,7 @@ from cases import CASES, SUITES
 from environments import UnavailableError
 from releases import ROOT, THIS_RELEASE, Release, other_release
 
-QUICK = Sizes(events=1_000_000, backfill_events=1_000_000, live_steps=1, nexmark_bids=500_000)
+QUICK = Sizes(events=1_000_000, backfill_events=1_000_000, live_steps=1, nexmark_bids=500_000, join_events=1_000_000)
 
 
 def main() -> int:
@@ -122,6 +122,7 @@ def _options() -> argparse.Namespace:
     )
     add("--live-steps", type=_positive, help=f"steps of that search, a minute each ({usual.live_steps})")
     add("--nexmark-bids", type=_positive, help=f"bids of Nexmark ({usual.nexmark_bids:,})")
+    add("--join-events", type=_positive, help=f"orders and payments of the stream join ({usual.join_events:,})")
     add("--flink-slots", type=_numbers, metavar="N,N", help="slots that Flink tries; the faster counts (1,2)")
     return parser.parse_args()
 

@@ -47,6 +47,10 @@ record Job(
   }
 
   <T> KafkaSourceBuilder<T> source() {
+    return source(topic);
+  }
+
+  <T> KafkaSourceBuilder<T> source(String topic) {
     return KafkaSource.<T>builder()
         .setBootstrapServers(brokers)
         .setTopics(topic)
