@@ -12,7 +12,12 @@ from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.pipelines import Pipeline
 from support.sql import Row, differences, query
 
-EXAMPLES = sorted(str(path) for path in (Path(__file__).parents[2] / "examples").glob("*/declaration.py"))
+# The shop reads the topics of other systems and joins them, which have trials of their own.
+EXAMPLES = sorted(
+    str(path)
+    for path in (Path(__file__).parents[2] / "examples").glob("*/declaration.py")
+    if path.parent.name != "shop"
+)
 # So few that none share a register of HyperLogLog: the estimates are exact, and so is what is computed from them.
 AUTHORS = [f"author-{number}" for number in range(20)]
 HASHTAGS = ("news", "music", "coffee", "trains", "sale")
