@@ -36,6 +36,7 @@ class _PartitionStatus:
     skipped: int
     open_windows: dict[str, int]
     pending_corrections: int
+    join_events: dict[str, int]
     uncovered_since: float | None = None
 
 
@@ -158,6 +159,7 @@ class WorkerMetrics:
         ages: dict[tuple[str, ...], float] = {}
         off: dict[tuple[str, ...], float] = {}
         windows: dict[tuple[str, ...], float] = {}
+        join_events: dict[tuple[str, ...], float] = {}
         unrepaired: dict[tuple[str, ...], float] = {}
         marks: dict[tuple[str, ...], float] = {}
         for tp, s in seen.items():
@@ -175,6 +177,8 @@ class WorkerMetrics:
                 unrepaired[(pipeline,)] = unrepaired.get((pipeline,), 0) + counted.get("repair_pending", 0)
             for pipeline, n in s.open_windows.items():
                 windows[(pipeline,)] = windows.get((pipeline,), 0) + n
+            for pipeline, n in s.join_events.items():
+                join_events[(pipeline,)] = join_events.get((pipeline,), 0) + n
         yield MetricFamily(metrics.WATERMARK, marks)
         yield MetricFamily(metrics.EVENT_TIME_LAG, lags)
         yield MetricFamily(metrics.SKIPPED, skipped)
@@ -182,6 +186,7 @@ class WorkerMetrics:
         yield MetricFamily(metrics.LEDGER_DIFFERENCE, off)
         yield from self.split_keys()
         yield MetricFamily(metrics.OPEN_WINDOWS, windows)
+        yield MetricFamily(metrics.JOIN_EVENTS, join_events)
         yield MetricFamily(metrics.REPAIR_PENDING, unrepaired)
         yield MetricFamily(metrics.ALERT_CORRECTIONS, {(): sum(s.pending_corrections for s in seen.values())})
         yield MetricFamily(metrics.WORKER_UNFINISHED, {(): self.unfinished})
@@ -197,4 +202,7 @@ def _place(stage: PartitionStage) -> TP:
 
 def _partition_status(stage: PartitionStage) -> _PartitionStatus:
     windows = {name: aggregation.windows.open_windows for name, aggregation in stage.aggregations.items()}
-    return _PartitionStatus(stage.ledger(), stage.newest_ms, stage.skipped, windows, pending_corrections(stage))
+    join_events = {stage.join.pipeline.name: stage.join.waiting_events} if stage.join else {}
+    return _PartitionStatus(
+        stage.ledger(), stage.newest_ms, stage.skipped, windows, pending_corrections(stage), join_events
+    )

@@ -93,6 +93,7 @@ WORKER_ROWS = _metric("fluvial_worker_rows_total", "counter", "rows", "worker", 
 REPAIRS = _metric("fluvial_repair_events_total", "counter", "records", "worker", "Late events and corrections of upstream rows, by outcome: repaired, or unrepairable because the other events of their windows are gone.", "pipeline outcome")
 REPAIR_PENDING = _metric("fluvial_repair_pending_events", "gauge", "records", "worker", "Late events and corrections of upstream rows that are not in their rows yet.", "pipeline")
 OPEN_WINDOWS = _metric("fluvial_worker_open_windows", "gauge", "windows", "worker", "Open windows in this process.", "pipeline")
+JOIN_EVENTS = _metric("fluvial_join_waiting_events", "gauge", "records", "worker", "Events of both sides of a join that this process keeps in memory.", "pipeline")
 WORKER_BATCH_RECORDS = _metric("fluvial_worker_batch_records", "histogram", "records", "worker", "Records per fetched batch.", "", COUNTS)
 WORKER_BATCH_SECONDS = _metric("fluvial_worker_batch_seconds", "histogram", "seconds", "worker", "Processing time of a batch in its thread: decompress, decode, aggregate, encode.", "", FAST_SECONDS)
 WORKER_PUBLISH_SECONDS = _metric("fluvial_worker_publish_seconds", "histogram", "seconds", "worker", "Time from handing a batch's output to the producer until Kafka has acknowledged all of it.", "", FAST_SECONDS)

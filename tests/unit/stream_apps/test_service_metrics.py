@@ -45,6 +45,7 @@ class Stage:
         self.next_offset = 0
         self.aggregations: dict[str, Any] = {}
         self.repairs = {"p": None}
+        self.join = None
         self.branches: list[Any] = []
         self.outcomes = {"records": 0, "ticks": 0, "aggregated": 0, "duplicates": 0, "late": 0, "dead_lettered": 0}
 

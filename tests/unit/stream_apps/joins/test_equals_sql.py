@@ -2,11 +2,17 @@
 
 import logging
 import random
+import re
+import runpy
+from pathlib import Path
 
 import pytest
 
+from fluvial import Lookup, Sum
+from fluvial.declare.graph import Catalog
 from fluvial.stream_apps.joins import buffer, pending, recompute
 from fluvial.testing.checks import Checks, new_simulation
+from fluvial.testing.memory import Deployment, MemoryWorker, lookups_in_memory
 from support import joins
 from support.joins import HOUR, ORDERS, PAYMENTS, START, declare, random_events, table_by_sql
 from support.repairs import SteppedWorker
@@ -70,3 +76,32 @@ def test_tables_equal_sql_after_kills_zombies_and_rebalances(seed, caplog):
     assert list(checks.all()) == []
     tables = {pipeline.name: checks.table(pipeline).values() for pipeline in simulation.deployment.pipelines}
     assert_equal_to_sql(tables, pipelines, orders, payments)
+
+
+def test_a_lookup_applies_to_joined_events_and_to_their_corrections():
+    regions = Lookup("regions", key="store", fields={"region": "string"})
+    pipeline = joins.over_join("t", join=regions, key="region", aggregates={"payments": Sum("matches")})
+    versions = [
+        {"store": store, "valid_from": START + hour * HOUR, "region": f"{store} from {hour}"}
+        for store in ("north", "south", "east")
+        for hour in (0, 1)
+    ]
+    orders, payments = random_events(random.Random(3), 60)
+    deployment = Deployment(Catalog([declare(pipeline)]))
+    worker = MemoryWorker(deployment, lookups_in_memory(deployment, {"regions": versions}))
+    worker.publish_events(ORDERS.name, orders)
+    worker.publish_ticks(END)
+    worker.run()
+    worker.publish_events(PAYMENTS.name, payments)
+    expected = [
+        {"region": f"{row['store']} from {int(row['window_start'] > START)}"}
+        | {name: row[name] for name in ("window_start", "payments")}
+        for row in table_by_sql("store_hour", orders, payments)
+    ]
+    assert differences(["region"], worker.run().rows, expected) == []
+
+
+def test_the_example_of_the_guide_has_the_documented_row(tmp_path):
+    page = (Path(__file__).parents[4] / "docs" / "joins.md").read_text(encoding="utf-8")
+    (tmp_path / "example.py").write_text(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0])
+    assert runpy.run_path(str(tmp_path / "example.py"))["row"]["final"]
