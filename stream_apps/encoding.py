@@ -9,10 +9,12 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import ColumnSpec, DatumWriter
 from fluvial.columns import double_lists, doubles, longs, repeat_text, string_lists
 from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.plans import TopicPlan
 from fluvial.engine.keys import record_keys
 from fluvial.records import Column, Spans
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput
+from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
 
@@ -59,6 +61,7 @@ def encode_output(
             *((plan.late_topic, keys, columns) for keys, columns in output.late),
         )
     ]
+    encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
     if output.dead:
         letters = [ProducerRecord(letter.key, writers.dead_letter.write(letter.fields)) for letter in output.dead]
         encoded.append(EncodedRecords(plan.dead_letter_topic, letters))
@@ -81,6 +84,21 @@ def _encode_copies(
             numbers[GENERATION_HEADER] = copies.generation
         headers = tuple((name, b"%d" % number) for name, number in numbers.items())
         yield EncodedRecords(rekey.topic, [ProducerRecord(None, None, headers, partition=p) for p in range(partitions)])
+
+
+def encode_deletions(pipeline: Pipeline, encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
+    """Return the records that delete rows. ``encoder`` is that of the pipeline's result topic.
+
+    ``rows`` has the key fields, ``window_start`` and ``window_end`` of the rows, and the ``generation``, ``source_partition``
+    and ``source_offset`` of what has made them obsolete. Other columns are ignored.
+    """
+    fields = {spec.name: spec for spec in encoder.layout.columns}
+    blanks = {name: blank_column(fields[name], len(rows["window_start"])) for name in blank_fields(fields)}
+    values = encoder.encode({name: blanks[name] if name in blanks else rows[name] for name in fields})
+    keys = record_keys(rows, pipeline.key)
+    headers = ((DELETED_HEADER, b"true"),)
+    records = [ProducerRecord(key, value, headers) for key, value in zip(keys.tolist(), values.tolist(), strict=True)]
+    return EncodedRecords(pipeline.result_topic, records)
 
 
 def encode_with_blanks(encoder: Encoder, columns: Mapping[str, Column]) -> Spans:

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.declare.pipelines import Rekey
+from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.plans import TopicPlan
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
@@ -121,13 +121,19 @@ class StageRebuilds:
         """Return an output without the rows and alerts of windows that may lack deleted events."""
         if not self._horizons:
             return output
-        rows = [(pipeline, self._complete_rows(pipeline.name, columns)) for pipeline, columns in output.rows]
         alerts = [self._complete_rows(_pipeline_of(columns), columns) for columns in output.alerts]
         return replace(
             output,
-            rows=[(pipeline, columns) for pipeline, columns in rows if len(columns["window_start"])],
+            rows=self._complete_parts(output.rows),
+            deleted=self._complete_parts(output.deleted),
             alerts=[columns for columns in alerts if len(columns["window_start"])],
         )
+
+    def _complete_parts(
+        self, parts: list[tuple[Pipeline, dict[str, Column]]]
+    ) -> list[tuple[Pipeline, dict[str, Column]]]:
+        complete = [(pipeline, self._complete_rows(pipeline.name, columns)) for pipeline, columns in parts]
+        return [(pipeline, columns) for pipeline, columns in complete if len(columns["window_start"])]
 
     def _complete_rows(self, pipeline: str, columns: Mapping[str, Column]) -> dict[str, Column]:
         start, end = columns["window_start"], columns["window_end"]

@@ -22,7 +22,7 @@ from fluvial.stream_apps.operators.lookup_table import LookupTable
 from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, StageOutput
 from fluvial.stream_apps.operators.repartition import EventRepartition, RowRepartition
-from fluvial.stream_apps.operators.windows import RepeatingWindowOperator, WindowOperator, open_rows
+from fluvial.stream_apps.operators.windows import RepeatingWindowOperator, WindowOperator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of
 from fluvial.stream_apps.repair.ranges import ENDLESS
@@ -226,11 +226,10 @@ class PartitionStage:
 
     def open_rows(self) -> StageOutput:
         """Return early rows of all open windows, for the end of a bounded run."""
-        output, repairs = open_rows(self.aggregations.values()), self._window_repairs
-        output.rows[:] = [
-            (pipeline, repairs[pipeline.name].note_rows(rows) if pipeline.name in repairs else rows)
-            for pipeline, rows in output.rows
-        ]
+        output = StageOutput()
+        for branch in self.branches:
+            if isinstance(branch.head, WindowOperator) and branch.repeats is None:
+                branch.head.add_open_rows(output)
         output.rows.extend(self.unreplaced_rows().rows)
         return output
 
@@ -242,11 +241,16 @@ class PartitionStage:
         return StageOutput(rows=[(pipeline, rows) for pipeline, rows in taken if rows is not None])
 
     def overdue_rows(self, now: float) -> StageOutput:
-        """Return early rows with the events that have waited too long for one (R37). ``now`` is a monotonic time in seconds."""
+        """Return early rows with the events that have waited too long for one (R37), and previews for rollups (R49).
+
+        ``now`` is a monotonic time in seconds.
+        """
         output = self.unreplaced_rows()
-        for _, windows in self._live_windows():
-            if (columns := windows.aggregation.overdue_rows(now)) is not None:
-                output.rows.append((windows.aggregation.pipeline, windows.without_outdated(columns)))
+        for branch, windows in self._live_windows():
+            windows.add_overdue_rows(now, output)
+            for follower in branch.followers:
+                if isinstance(follower, RowRepartition):
+                    follower.add_previews(windows, now, output)
         return output
 
     def closing_ticks(self, silence_ms: int) -> list[ProducerRecord]:

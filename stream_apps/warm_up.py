@@ -132,6 +132,8 @@ def compile_built_in_aggregates() -> None:
     steps, no_events = np.array([(CLOSE, 0, 0)], STEP), np.empty(0, np.int64)
     accumulators.run(Tape(steps, no_events, no_events, np.zeros(1, ROW), 1, slots=1, keys=1), accumulators.no_inputs())
     accumulators.settle(no_events, Tumbling(1), partition_time=0, disorder_ms=1)
+    for ordered in accumulators.ordered:
+        ordered.opened(ordered.states_at(no_events, no_events, ordered.open_readings()), no_events)
 
 
 def _process_samples(

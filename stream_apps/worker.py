@@ -170,7 +170,7 @@ class Worker:
         self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch, lambda: self._pacer.waiting_in_catch_up)
         host = RepairHost(
             partitions=lambda: list(self._states.values()),
-            encoder=lambda stage: CorrectionEncoder(stage.plan, writers, partitions, self.deployment),
+            encoder=lambda stage: CorrectionEncoder(stage.plan, writers, partitions, self.deployment, self.is_live),
             publish=self._publish_and_wait,
             settled=self._note_repair,
             fail_stop=self.app.fail_stop,

@@ -46,6 +46,8 @@ class StageOutput:
     rekeyed: list[Copies] = field(default_factory=list)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
     records: int = 0
+    # Rows to delete, as `encoding.encode_deletions` takes them.
+    deleted: list[tuple[Pipeline, dict[str, Column]]] = field(default_factory=list)
 
 
 @dataclass(slots=True)

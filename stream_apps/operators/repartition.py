@@ -8,8 +8,10 @@ import numpy as np
 
 from fluvial.columns import longs, repeat_text
 from fluvial.declare.fingerprints import rekey_fingerprint
-from fluvial.declare.pipelines import Rekey
+from fluvial.declare.pipelines import Pipeline, Rekey
+from fluvial.declare.previews import previews_in
 from fluvial.declare.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
+from fluvial.engine.changed_keys import ChangeTimer
 from fluvial.engine.hashing import Interner
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, NO_TIME, PARTITION_TICK
@@ -17,8 +19,10 @@ from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
 from fluvial.stream_apps.operators.functions import apply_functions
-from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow
+from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, StageOutput
+from fluvial.stream_apps.operators.windows import WindowOperator
 from fluvial.stream_apps.repair.ranges import hash_keys
+from fluvial.stream_apps.repair.versions import PREVIEW
 from fluvial.stream_apps.validation import take_batch
 
 # Downstream, the windows of about this many records per partition stay open in addition during a backlog.
@@ -135,6 +139,20 @@ def rows_as_events(key: Sequence[str], columns: Mapping[str, Column], offsets: I
     return StageBatch(np.full(n, EVENT, np.uint8), offsets, times, repeat_text(None, n), np.full(n, -1), events)
 
 
+def copy_previews(
+    rekey: Rekey, source: Pipeline, rows: Mapping[str, Column], partition: int, generation: int
+) -> dict[str, Column]:
+    """Return the copies of early rows that share their offset, as previews (R49).
+
+    Raises:
+        PipelineError: a function of the pipeline that reads them fails.
+    """
+    offsets = rows["source_offset"]
+    assert isinstance(offsets, Longs)
+    events = rows_as_events(source.key, rows, offsets.values, longs(np.full(len(offsets), PREVIEW)))
+    return copy_events(rekey, events, "window_start", partition, generation)[0]
+
+
 class EventRepartition(_Repartition):
     """Copies the events of one partition, and announces its time."""
 
@@ -166,6 +184,23 @@ class EventRepartition(_Repartition):
 
 class RowRepartition(_Repartition):
     """Copies the final rows of a pipeline, and announces the least start that a later one can have."""
+
+    def __init__(self, rekey: Rekey, *, event_time: str, partition: int, generation: int) -> None:
+        super().__init__(rekey, event_time=event_time, partition=partition, generation=generation)
+        self._preview_timer = ChangeTimer()
+
+    def add_previews(self, windows: WindowOperator, now: float, output: StageOutput) -> None:
+        """Add previews of the windows that have changed, if they are due. ``now`` is a monotonic time in seconds.
+
+        Raises:
+            PipelineError: a function of the downstream pipeline fails.
+        """
+        rekey, source = self._rekey, windows.aggregation.pipeline
+        # The events of a rollup have already waited upstream.
+        wait_seconds = (rekey.preview_ms - previews_in(source)) / 1000
+        if rekey.preview_ms and (rows := windows.changed_rows(self._preview_timer, now, wait_seconds)) is not None:
+            copies = copy_previews(rekey, source, rows, self._partition, self._generation)
+            output.rekeyed.append(Copies(rekey, self._partition, self._generation, copies, None))
 
     def process(self, flow: Flow) -> None:
         """Copy the rows of a batch, in an order that depends on the log only.

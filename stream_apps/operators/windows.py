@@ -6,13 +6,17 @@ from typing import Any
 
 import numpy as np
 
+from fluvial.aggregates.named import state_column
 from fluvial.declare.fingerprints import pipeline_fingerprint
 from fluvial.declare.pipelines import Pipeline, Rekey
+from fluvial.declare.previews import previews_in
+from fluvial.engine.changed_keys import ChangeTimer
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import Aggregation, StageBatch
-from fluvial.records import Column, before_offset
+from fluvial.records import Column, Longs, before_offset, take
 from fluvial.stream_apps.operators.late_events import late_events
 from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, LiveJoin, LookupChange, Lookups
+from fluvial.stream_apps.operators.previews import Previews
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, StageOutput
 from fluvial.stream_apps.operators.row_selection import live_corrections, new_selection
 from fluvial.stream_apps.repair.state import RepairState
@@ -21,6 +25,9 @@ from fluvial.stream_apps.validation import Rejection, take_batch
 _NEWEST_COPIES = "newest_copies"
 _REPAIRS = "repairs"
 _LOOKUPS = "lookups"
+_PREVIEWS = "previews"
+# Rows with previews need a copy of the state. They wait long enough for that to take a small part of the time.
+COPIED_BYTES_PER_SECOND = 20e6
 # Keys are forgotten at multiples of this offset, not after batches: their ids decide the order of copies (R47).
 FORGET_EVERY_OFFSETS = 1 << 16
 
@@ -31,9 +38,10 @@ def exported_states(forwards: Iterable[Rekey]) -> frozenset[str]:
     return frozenset(name for rollup in rollups for name in rollup.named_aggregates.merged_columns())
 
 
-def open_rows(aggregations: Iterable[Aggregation]) -> StageOutput:
-    """Return early rows of all open windows."""
-    return StageOutput(rows=[(a.pipeline, a.open_rows(a.last_offset)) for a in aggregations if a.windows.open_windows])
+def _final_rows(rows: dict[str, Column]) -> dict[str, Column]:
+    final = rows["final"]
+    assert isinstance(final, Longs)
+    return {name: take(column, np.flatnonzero(final.values)) for name, column in rows.items()}
 
 
 def _period(offsets: Any) -> Any:
@@ -66,11 +74,15 @@ class WindowOperator:
             generation=generation,
             upstream_partitions=upstream_partitions,
             exported=merged,
+            tracks_changes=bool(previews_in(pipeline)) or any(rekey.preview_ms for rekey in forwards),
         )
+        self._state_columns = {state_column(name) for name in merged}
+        self._previews = Previews(pipeline, generation) if previews_in(pipeline) else None
+        self._preview_timer = ChangeTimer()
         self.join = LiveJoin(pipeline, lookups) if pipeline.join else None
         self.repairs = None
         if pipeline.is_repaired:
-            self.repairs = RepairState(self.aggregation, merged, upstream_partitions, self.join)
+            self.repairs = RepairState(self.aggregation, merged, upstream_partitions, self.join, self._previews)
         self._selection = new_selection(
             pipeline,
             live_corrections(pipeline),
@@ -101,12 +113,17 @@ class WindowOperator:
         aggregate = self.aggregation.process_backlog if flow.is_backlog else self.aggregation.process
         flow.aggregated = aggregated = aggregate(batch)
         flow.rejections += rejections
+        if self._previews is not None:
+            self._previews.note(flow.batch, self.aggregation.windows.partition_time)
         if self.repairs is not None:
             self.repairs.note_batch(flow.records, flow.batch)
             self.repairs.note_missed(aggregated, partition_time)
             self.repairs.note_versions(changes)
         if len(aggregated.keys):
-            flow.output.rows.append((self.aggregation.pipeline, self.without_outdated(aggregated.columns)))
+            rows = _final_rows(aggregated.columns) if self._has_previews else aggregated.columns
+            self._add_rows(rows, flow.output)
+        if aggregated.deleted is not None:
+            flow.output.deleted.append((self.aggregation.pipeline, aggregated.deleted))
         if not flow.is_backlog:
             self.release_rows(flow.output)
         if len(aggregated.late.record):
@@ -115,10 +132,52 @@ class WindowOperator:
 
     def release_rows(self, output: StageOutput) -> None:
         """Add the rows that a backlog has held back to an output."""
-        if (rows := self.aggregation.take_held_rows()) is not None:
-            output.rows.append((self.aggregation.pipeline, self.without_outdated(rows)))
+        if (rows := self.aggregation.take_held_rows()) is not None and not self._has_previews:
+            self._add_rows(rows, output)
 
-    def without_outdated(self, rows: dict[str, Column]) -> dict[str, Column]:
+    def add_open_rows(self, output: StageOutput) -> None:
+        """Add an early row of every open window to an output (R31)."""
+        if (aggregation := self._with_previews()).windows.open_windows:
+            self._add_rows(aggregation.open_rows(aggregation.last_offset), output)
+
+    def add_overdue_rows(self, now: float, output: StageOutput) -> None:
+        """Add early rows with the events that have waited for one (R37). ``now`` is a monotonic time in seconds."""
+        if not self._has_previews:
+            if (rows := self.aggregation.overdue_rows(now)) is not None:
+                self._add_rows(rows, output)
+        # Previews have already waited upstream.
+        elif (rows := self.changed_rows(self._preview_timer, now, 0.0)) is not None:
+            columns = {name: column for name, column in rows.items() if name not in self._state_columns}
+            output.rows.append((self.aggregation.pipeline, columns))
+
+    def changed_rows(self, timer: ChangeTimer, now: float, wait_seconds: float) -> dict[str, Column] | None:
+        """Return early rows, with states, of the keys that have changed since a timer was last due; None if it is not."""
+        newest = self.aggregation.changes.newest
+        if self._previews is not None and self._has_previews:
+            newest = max(newest, self._previews.newest)
+            wait_seconds = max(wait_seconds, self.aggregation.state_bytes() / COPIED_BYTES_PER_SECOND)
+        if (offset := timer.take_due(newest, now, wait_seconds)) is None:
+            return None
+        aggregation = self._with_previews()
+        if (rows := aggregation.changed_rows(offset)) is None:
+            return None
+        columns = self._without_outdated(aggregation.columns_with_states(rows))
+        return columns if len(columns["final"]) else None
+
+    @property
+    def _has_previews(self) -> bool:
+        """Whether all early rows have to include previews: otherwise two rows with one offset would differ."""
+        return self._previews is not None and self._previews.newest >= 0
+
+    def _with_previews(self) -> Aggregation:
+        previews = None if self._previews is None else self._previews.as_events()
+        return self.aggregation if previews is None else self.aggregation.with_events(previews)
+
+    def _add_rows(self, rows: dict[str, Column], output: StageOutput) -> None:
+        if len(rows["final"]):
+            output.rows.append((self.aggregation.pipeline, self._without_outdated(rows)))
+
+    def _without_outdated(self, rows: dict[str, Column]) -> dict[str, Column]:
         """Return live rows, except for the early ones of windows that a repair has corrected: it publishes them instead."""
         return rows if self.repairs is None else self.repairs.note_rows(rows)
 
@@ -127,6 +186,8 @@ class WindowOperator:
         state = self.aggregation.state(buffer)
         if len(self._selection.newest_copies):
             state[_NEWEST_COPIES] = self._selection.newest_copies.copy()
+        if self._previews is not None:
+            state |= with_prefix(_PREVIEWS, self._previews.state())
         if self.join is not None:
             state |= with_prefix(_LOOKUPS, self.join.state())
         return state if self.repairs is None else state | with_prefix(_REPAIRS, self.repairs.state(buffer))
@@ -138,6 +199,8 @@ class WindowOperator:
             self.repairs.restore(part_of(_REPAIRS, arrays))
         if _NEWEST_COPIES in arrays:
             self._selection.newest_copies = arrays[_NEWEST_COPIES].copy()
+        if self._previews is not None:
+            self._previews.restore(part_of(_PREVIEWS, arrays), self.aggregation.windows.partition_time)
         if self.join is not None:
             self.join.restore(part_of(_LOOKUPS, arrays))
 

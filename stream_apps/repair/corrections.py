@@ -15,9 +15,14 @@ from fluvial.engine.keys import record_keys
 from fluvial.engine.windows import StageBatch
 from fluvial.records import I64, Column, Longs, Mask, take
 from fluvial.stream_apps.alert_corrections.messages import request_records
-from fluvial.stream_apps.deletions import encode_deletions
-from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_with_blanks
-from fluvial.stream_apps.operators.repartition import copy_events, rows_as_events
+from fluvial.stream_apps.encoding import (
+    EncodedColumns,
+    EncodedRecords,
+    TopicEncoders,
+    encode_deletions,
+    encode_with_blanks,
+)
+from fluvial.stream_apps.operators.repartition import copy_events, copy_previews, rows_as_events
 from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.stream_apps.repair.versions import RETRACTION
 from fluvial.stream_apps.validation import take_batch
@@ -78,12 +83,14 @@ class CorrectionEncoder:
         writers: the encoders of its result topics and rekeyed topics.
         partitions: the partition count of each rekeyed topic.
         deployment: has the generations of the pipelines that read these.
+        sends_previews: whether rollups get the corrected rows of open windows, too (R49).
     """
 
     plan: TopicPlan
     writers: TopicEncoders
     partitions: Mapping[str, int]
     deployment: Deployment
+    sends_previews: bool = False
 
     def encode(self, correction: Correction | JoinCorrection) -> list[Encoded]:
         """Return all records of a correction."""
@@ -125,6 +132,19 @@ class CorrectionEncoder:
             yield from self._encode_versions(rekey, rows, rows.events.longs("final").values == 1, set(pipeline.key))
             if len(deleted):
                 yield self._retractions(rekey, deleted)
+            if self.sends_previews and rekey.preview_ms:
+                yield from self._encode_previews(rekey, correction)
+
+    def _encode_previews(self, rekey: Rekey, correction: Correction) -> Iterator[Encoded]:
+        if len(early := np.flatnonzero(_values(correction.rows, "final") == 0)):
+            rows = {name: take(column, early) for name, column in correction.rows.items()}
+            partition, generation = (
+                int(_values(rows, "source_partition")[0]),
+                self.deployment.generation(reader_of(rekey)),
+            )
+            copies = copy_previews(rekey, correction.pipeline, rows, partition, generation)
+            values = self.writers.encoders[rekey.topic].encode(copies)
+            yield EncodedColumns(rekey.topic, record_keys(copies, rekey.key), values)
 
     def _encode_versions(
         self, rekey: Rekey, rows: StageBatch, is_copied: Mask, constant: Set[str | None]
@@ -138,12 +158,11 @@ class CorrectionEncoder:
             values = self.writers.encoders[rekey.topic].encode(copies)
             yield EncodedColumns(rekey.topic, record_keys(copies, rekey.key), values)
         # A new version in the partition of the old one replaces it. Otherwise, it is unknown where the old one is.
+        is_retracted = is_copied.copy()
         if set(rekey.key) <= constant:
-            is_retracted = np.ones(len(rows), np.bool_)
             is_retracted[numbers] = False
-            rows = take_batch(rows, np.flatnonzero(is_retracted))
-        if len(rows):
-            yield self._retractions(rekey, rows)
+        if is_retracted.any():
+            yield self._retractions(rekey, take_batch(rows, np.flatnonzero(is_retracted)))
 
     def _retractions(self, rekey: Rekey, rows: StageBatch) -> EncodedRecords:
         """Return a record for each row and partition. Fields that do not name the row are blank."""

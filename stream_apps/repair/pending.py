@@ -3,10 +3,15 @@
 A flood of late events cannot make it long: entries of a key are then merged, which only recomputes more windows.
 """
 
+from collections.abc import Mapping
+from typing import Any
+
 import numpy as np
+from numpy.typing import NDArray
 
 from fluvial.declare.windows import Window
 from fluvial.engine.layout import Table, fields
+from fluvial.engine.snapshots import stored_field
 from fluvial.records import I64
 from fluvial.stream_apps.repair.ranges import ENDLESS
 
@@ -17,8 +22,7 @@ from fluvial.stream_apps.repair.ranges import ENDLESS
 # may_start: the live windows may have started a session with one of its events.
 # reach: corrected rows were published for the windows through this time.
 # wake_at: it is due again when all windows are closed through this time.
-# probe_end, probe_sum: the end of the key's newest live final row, and the sum of its ordered aggregates (a double).
-PENDING = fields("key is_row first last events is_due may_start reach wake_at probe_end probe_sum")
+PENDING = fields("key is_row first last events is_due may_start reach wake_at")
 
 MOST_ENTRIES = 100_000
 _MERGED_BY = {
@@ -36,7 +40,15 @@ def blank_entries(count: int) -> Table:
     """Return entries that are due, without key and times."""
     entries = np.zeros(count, PENDING)
     entries["is_due"], entries["wake_at"] = 1, ENDLESS
-    entries["reach"] = entries["probe_end"] = -ENDLESS
+    entries["reach"] = -ENDLESS
+    return entries
+
+
+def load_entries(arrays: Mapping[str, NDArray[Any]], name: str) -> Table:
+    """Return a copy of the entries in a checkpoint. Older ones have two more fields, which only saved work."""
+    entries = blank_entries(len(arrays[name]))
+    for field in PENDING.names or ():
+        entries[field] = stored_field(arrays, name, field)
     return entries
 
 

@@ -10,11 +10,8 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
 from fluvial.engine.layout import Table
 from fluvial.engine.rows import Rows
-from fluvial.records import I64, Column, Doubles, Longs, Mask, is_null
-from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, combine, find
-
-# A live row that is this close to the recomputed one shows that the live baseline has caught up.
-RELATIVE_TOLERANCE = 1e-12
+from fluvial.records import I64, Column, Longs, is_null
+from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +35,19 @@ class Reach:
     known_end: I64
 
 
+@dataclass(frozen=True, slots=True)
+class Memory:
+    """Event times for each entry of a pipeline with `has_long_memory`.
+
+    Attributes:
+        known_from: the recomputation has begun with the key's state at this time; −`ENDLESS`: with its first reading.
+        right_from: the live windows have had the right state again at this time; `ENDLESS`: not yet.
+    """
+
+    known_from: I64
+    right_from: I64
+
+
 def has_long_memory(pipeline: Pipeline) -> bool:
     """Return whether a row may depend on more than one reading before its window."""
     aggregates = pipeline.named_aggregates
@@ -45,13 +55,6 @@ def has_long_memory(pipeline: Pipeline) -> bool:
         type(aggregate) is TimeWeightedMean or (type(aggregate) is Increase and aggregate.max_rate is None)
         for aggregate in map(aggregates.get, aggregates.ordered())
     )
-
-
-def ordered_sums(pipeline: Pipeline, columns: Mapping[str, Column]) -> np.ndarray:
-    """Return the sum of the ordered aggregates of each row; NaN if one is null."""
-    ordered = [columns[name] for name in pipeline.named_aggregates.ordered()]
-    numbers = [np.where(c.valid, c.values, np.nan) for c in ordered if isinstance(c, Doubles | Longs)]
-    return np.sum(numbers, axis=0) if numbers else np.full(len(ordered[0]), np.nan)
 
 
 class SeenEvents:
@@ -104,7 +107,9 @@ class SeenEvents:
         return keys[is_inside], times[is_inside]
 
 
-def find_reach(pipeline: Pipeline, entries: Table, rows: Rows, row_keys: I64, events: SeenEvents) -> Reach:
+def find_reach(
+    pipeline: Pipeline, entries: Table, rows: Rows, row_keys: I64, events: SeenEvents, memory: Memory | None
+) -> Reach:
     """Return the reach of entries, from the rows and events that a recomputation has found around them."""
     window, keys = pipeline.window, entries["key"]
     first, last = entries["first"], np.maximum(entries["last"], entries["reach"])
@@ -122,17 +127,18 @@ def find_reach(pipeline: Pipeline, entries: Table, rows: Rows, row_keys: I64, ev
         needed_first = np.minimum(starts, first) - gap_ms
     else:
         needed_first = window.first_start(first)
-    known_last = last
+    known_last, own_first = last, needed_first
     if readings := events.readings():
         baseline = np.min([some.greatest_through(keys, needed_first - 1) for some in readings], axis=0)
         needed_first = np.where(baseline > -ENDLESS, window.first_start(baseline), -ENDLESS)
         following = np.array([some.least_after(keys, entries["last"]) for some in readings])
         known_last = np.maximum(last, np.where(following < ENDLESS, following, -ENDLESS).max(axis=0))
         last = np.maximum(last, following.max(axis=0))
-    if has_long_memory(pipeline):
+    if memory is not None:
+        needed_first = np.where(memory.known_from > -ENDLESS, np.minimum(own_first, memory.known_from), needed_first)
         newest = KeyTimes(row_keys, rows["start"]).greatest_through(keys, np.full(len(keys), ENDLESS))
-        has_caught_up = _has_caught_up(pipeline, entries, rows, row_keys)
-        known_last = np.maximum(known_last, np.where(has_caught_up, entries["probe_end"] - 1, newest))
+        has_caught_up = memory.right_from < ENDLESS
+        known_last = np.maximum(known_last, np.where(has_caught_up, memory.right_from - 1, newest))
         last = np.where(has_caught_up, known_last, ENDLESS)
     known_end = end_through(known_last)
     return Reach(
@@ -144,15 +150,3 @@ def find_reach(pipeline: Pipeline, entries: Table, rows: Rows, row_keys: I64, ev
         own_end=end_through(entries["last"]),
         known_end=known_end,
     )
-
-
-def _has_caught_up(pipeline: Pipeline, entries: Table, rows: Rows, row_keys: I64) -> Mask:
-    """Return for which entries a live row after their events equals the recomputed one. Zeros prove nothing."""
-    codes = combine(row_keys, rows["end"])
-    order = np.argsort(codes)
-    row = np.append(order, -1)[find(codes[order], combine(entries["key"], entries["probe_end"]))]
-    live, recomputed = entries["probe_sum"].view(np.float64), np.append(ordered_sums(pipeline, rows.aggregates), np.nan)
-    is_later = np.append(rows["start"], -ENDLESS)[row] > entries["last"]
-    is_equal = np.isclose(live, recomputed[row], rtol=RELATIVE_TOLERANCE, atol=0) & (live != 0)
-    has_caught_up: Mask = is_equal & is_later
-    return has_caught_up

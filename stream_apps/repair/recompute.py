@@ -15,11 +15,12 @@ from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.records import I64, Column, Longs, Mask, RecordColumns
 from fluvial.stream_apps.operators.row_selection import new_selection
 from fluvial.stream_apps.operators.selection import Selection
+from fluvial.stream_apps.repair.baselines import choose_starts, continue_from, origins_of, right_again_at
 from fluvial.stream_apps.repair.corrections import Correction
 from fluvial.stream_apps.repair.lookup_changes import NEW_VERSIONS
 from fluvial.stream_apps.repair.pending import MOST_ENTRIES, blank_entries, halve_entry, merge_entries, new_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, TimeRanges, combine, find, hash_keys
-from fluvial.stream_apps.repair.reach import Reach, SeenEvents, find_reach, has_long_memory
+from fluvial.stream_apps.repair.reach import Memory, Reach, SeenEvents, find_reach
 from fluvial.stream_apps.repair.slices import Offsets, Read, Requests, Seek, SliceReader
 from fluvial.stream_apps.repair.state import Job, Settlement
 from fluvial.stream_apps.repair.versions import Versions, upstream_keys
@@ -87,6 +88,7 @@ class Recomputation:
             self._ranges.append(StartRange(-ENDLESS, horizon.complete_from, job.generation, is_kept=True))
         self._remaining = [blank_entries(0)]
         self._unrepairable = [blank_entries(0)]
+        self._baselines: list[Table] = []
         self._is_too_large = False
 
     def requests(self) -> Requests:
@@ -107,6 +109,7 @@ class Recomputation:
             unrepairable=np.concatenate(self._unrepairable),
             replaced=np.concatenate([np.zeros(0, np.int64), *codes]),
             is_too_large=self._is_too_large,
+            baselines=self._baselines,
         )
 
     def _find_keys_of_rows(self, entries: Table) -> Requests:
@@ -165,13 +168,16 @@ class Recomputation:
     def _recompute(self) -> Requests:
         job, window = self._job, self._pipeline.window
         unread = yield from self._without_lost_windows()
-        is_plain = not isinstance(window, Session) and not self._pipeline.named_aggregates.ordered()
-        margin = ENDLESS if has_long_memory(self._pipeline) else 0 if is_plain else window.length_ms
-        before, after = np.full((2, len(unread)), margin)
+        # Ordered aggregates need the readings around a window, unless a baseline has those before it.
+        needs_neighbours = job.baselines is None and self._pipeline.named_aggregates.ordered()
+        margin = window.length_ms if needs_neighbours or isinstance(window, Session) else 0
+        before, after = np.full(len(unread), margin), np.full(len(unread), margin if job.baselines is None else ENDLESS)
         while len(unread):
             entries = job.entries[unread]
             newest = np.maximum(np.maximum(entries["first"], entries["last"]), entries["reach"])
-            firsts = np.maximum(window.first_start(entries["first"] - before), -ENDLESS)
+            firsts = np.maximum(window.first_start(job.outdated_from[unread] - before), -ENDLESS)
+            starts = yield from self._choose_starts(unread, firsts)
+            firsts = firsts if starts is None else starts["time"]
             lasts = np.minimum(window.last_end(newest + after) - 1, ENDLESS)
             # Live windows do not see corrections, so they may have met a key later than the log has.
             first_offset = 0 if self._pipeline.reads_rows else int(job.first_offsets[unread].min())
@@ -184,8 +190,10 @@ class Recomputation:
             if windows.is_too_large:
                 self._divide()
                 return
+            windows.add_previews()
+            memory = None if starts is None else self._remember(starts, entries, windows)
             rows, row_keys = windows.rows()
-            reach = find_reach(self._pipeline, entries, rows, row_keys, windows.events)
+            reach = find_reach(self._pipeline, entries, rows, row_keys, windows.events, memory)
             earliest, latest = self._reader.time_bounds()
             lacks_before = (reach.needed_first < firsts) & (firsts > earliest)
             lacks_after = (reach.needed_last > lasts) & (lasts < latest)
@@ -194,6 +202,29 @@ class Recomputation:
             before = np.minimum(np.where(lacks_before, WIDENING * before, before), 2 * ENDLESS)[~is_read]
             after = np.minimum(np.where(lacks_after, WIDENING * after, after), 2 * ENDLESS)[~is_read]
             unread = unread[~is_read]
+
+    def _choose_starts(self, unread: I64, firsts: I64) -> Generator[Read | Seek, None, Table | None]:
+        """Return a baseline for each entry, at or before its time in ``firsts``; None if the pipeline needs none."""
+        job, horizon = self._job, self._rebuild.horizon if self._rebuild else None
+        if job.baselines is None:
+            return None
+        keys, is_whole = job.entries["key"][unread], not len(job.index.blanks) and job.index.unread_from == ENDLESS
+        usable_from = horizon.complete_from if horizon else -ENDLESS
+        starts = choose_starts(
+            job.baselines, keys, firsts, usable_from=usable_from, has_all_events=is_whole and not horizon
+        )
+        yield from self._reader.fill_blanks(int(starts["time"].min()))
+        # What remains of the log is then shorter than the time since the baseline.
+        is_cut = self._reader.lacks_events(starts["time"], np.full(len(keys), ENDLESS), job.first_offsets[unread])
+        starts[is_cut] = origins_of(job.baselines, keys[is_cut])
+        return starts
+
+    def _remember(self, starts: Table, entries: Table, windows: "_Windows") -> Memory:
+        """Let windows continue from their baselines, and correct the later ones."""
+        assert self._job.baselines is not None
+        corrected = continue_from(starts, self._job.baselines, windows.aggregation, windows.hashes())
+        self._baselines.append(corrected)
+        return Memory(starts["time"], right_again_at(corrected, entries["key"], entries["last"]))
 
     def _without_lost_windows(self) -> Generator[Read | Seek, None, I64]:
         """Return the entries whose own windows have all their events. A clock that stands still would be read for ever."""
@@ -216,7 +247,7 @@ class Recomputation:
         entries = self._job.entries
         self._remaining = [entries.copy() if len(entries) > 1 else halve_entry(entries, self._pipeline.window)]
         self._remaining[0]["is_due"] = 1
-        self._unrepairable, self.corrections, self._is_too_large = [blank_entries(0)], [], True
+        self._unrepairable, self.corrections, self._baselines, self._is_too_large = [blank_entries(0)], [], [], True
 
     def _conclude(
         self, unread: I64, is_read: Mask, reach: Reach, windows: "_Windows", rows: Rows, row_keys: I64
@@ -313,24 +344,32 @@ class _Windows:
             is_superseded = is_needed & self.versions.is_superseded(batch)
             self._note_superseded(batch, is_superseded)
             is_needed &= ~is_superseded
+        self._fold(batch, keys, is_needed)
+        return not self.is_too_large
+
+    def add_previews(self) -> None:
+        """Add the previews, after all other events."""
+        if (previews := self._job.previews) is not None:
+            self._fold(previews, *self._find_needed(previews))
+
+    def _fold(self, batch: StageBatch, keys: I64, is_needed: Mask) -> None:
         if len(rows := np.flatnonzero(is_needed)):
             batch = take_batch(batch, rows)
             self.aggregation.fold(batch)
             self.events.add(keys[rows], batch.offset, batch.events.columns)
             size_bytes = self.aggregation.state_bytes() + self.events.size_bytes
             self.is_too_large = self._can_be_divided and size_bytes > MOST_STATE_BYTES
-        return not self.is_too_large
 
     def rows(self) -> tuple[Rows, I64]:
         """Return a row of each window, and the hash of its key."""
         rows = self.aggregation.still_open(self._job.index.end)
-        return rows, self._hashes()[rows["key"]]
+        return rows, self.hashes()[rows["key"]]
 
     def obsolete_rows(
         self, entries: Table, affected: KeyRanges, rows: Rows, row_keys: I64, chosen: I64
     ) -> dict[str, Column]:
         """Return the primary keys of rows that may be in the table, but no longer follow from the events."""
-        pipeline, window, hashes = self._pipeline, self._pipeline.window, self._hashes()
+        pipeline, window, hashes = self._pipeline, self._pipeline.window, self.hashes()
         key_ids, times = np.concatenate(self._superseded, axis=1)
         keys = hashes[key_ids]
         if isinstance(window, Session):
@@ -364,7 +403,8 @@ class _Windows:
         times = batch.events.longs(self._pipeline.event_time).values[is_superseded]
         self._superseded.append(np.stack([self.aggregation.key_ids(fields), times]))
 
-    def _hashes(self) -> I64:
+    def hashes(self) -> I64:
+        """Return the hash of each key, by id."""
         return hash_keys(self.aggregation.key_columns(np.arange(self.aggregation.key_count)))
 
 

@@ -11,16 +11,18 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.row_schemas import UPSTREAM_ROW
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import Table
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
+from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, store_table, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
 from fluvial.records import I64, Column, EventColumns, Mask, RecordColumns, take
 from fluvial.stream_apps.operators.lookups import LiveJoin, LookupChange
+from fluvial.stream_apps.operators.previews import Previews
 from fluvial.stream_apps.repair import pending
+from fluvial.stream_apps.repair.baselines import Baselines
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of
 from fluvial.stream_apps.repair.lookup_changes import FormerPositions, JobJoin
 from fluvial.stream_apps.repair.missed import partly_late
-from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, find, hash_keys
-from fluvial.stream_apps.repair.reach import has_long_memory, ordered_sums
+from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, find, hash_keys
+from fluvial.stream_apps.repair.reach import has_long_memory
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction
 from fluvial.stream_apps.repair.withheld import WithheldRows
 
@@ -43,6 +45,9 @@ class Job:
         first_offsets: for each entry, an offset before which the pipeline has seen no event of its key.
         index: a copy of the partition's index.
         join: the lookups as of its end, if the pipeline has any.
+        outdated_from: for each entry, the earliest time at which any pending entry may change its key.
+        baselines: those of the keys, if the pipeline has a long memory.
+        previews: the open windows of its source that count in its early rows (R49).
     """
 
     pipeline: Pipeline
@@ -54,7 +59,10 @@ class Job:
     closed_through: I64
     first_offsets: I64
     index: TimeIndex
+    outdated_from: I64
     join: JobJoin | None = None
+    baselines: Table | None = None
+    previews: StageBatch | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,19 +74,26 @@ class Settlement:
         unrepairable: the entries whose rows stay as they are.
         replaced: the `withheld.row_codes` of the rows that were corrected or deleted.
         is_too_large: the windows did not fit into memory together, and nothing was done.
+        baselines: corrected ones, which replace those of the job.
     """
 
     remaining: Table
     unrepairable: Table
     replaced: I64
     is_too_large: bool = False
+    baselines: Sequence[Table] = ()
 
 
 class RepairState:
     """The index of a partition, and what is to be repaired in it. Not thread-safe."""
 
     def __init__(
-        self, aggregation: Aggregation, exported: frozenset[str], upstream_partitions: int, join: LiveJoin | None = None
+        self,
+        aggregation: Aggregation,
+        exported: frozenset[str],
+        upstream_partitions: int,
+        join: LiveJoin | None = None,
+        previews: Previews | None = None,
     ) -> None:
         self._aggregation = aggregation
         self._pipeline = aggregation.pipeline
@@ -90,6 +105,8 @@ class RepairState:
         if self._pipeline.is_selected_by_join:  # a key may get events from before the live windows met it
             self._index.unread_from = 0
         self._former_positions = None if join is None else FormerPositions(join)
+        self._baselines = Baselines(aggregation) if has_long_memory(self._pipeline) else None
+        self._previews = previews
         self._entries = self._taken = pending.blank_entries(0)
         self._added: list[Table] = []
         self._added_count = 0
@@ -124,7 +141,9 @@ class RepairState:
         self._index.unread_from = 0
 
     def note_missed(self, aggregated: Aggregated, partition_time: int) -> None:
-        """Note the events that windows lack. ``partition_time`` is that before their batch."""
+        """Note the events that windows lack, and new baselines. ``partition_time`` is that before their batch."""
+        if self._baselines is not None and len(aggregated.keys):
+            self._baselines.note_rows(aggregated, self._key_hashes())
         if len(aggregated.late.record) or aggregated.closed_before is not None:
             self._add(_missed_events(aggregated, partition_time))
 
@@ -154,13 +173,6 @@ class RepairState:
             entries["is_due"][woken] = 1
             corrected = entries[woken]
             is_outdated |= KeyRanges(*(corrected[f] for f in ("key", "first", "reach"))).overlap(keys, start, end - 1)
-        if has_long_memory(self._pipeline):
-            final = np.flatnonzero(is_final)[::-1]
-            final_keys, newest = np.unique(keys[final], return_index=True)
-            row = find(final_keys, self._entries["key"])
-            probed, row = np.flatnonzero(row >= 0), final[newest[row[row >= 0]]]
-            self._entries["probe_end"][probed] = end[row]
-            self._entries["probe_sum"][probed] = ordered_sums(self._pipeline, columns)[row].view(np.int64)
         if not is_outdated.any():
             return columns
         if len(withheld := np.flatnonzero(is_outdated & (is_final == 1))):
@@ -238,7 +250,9 @@ class RepairState:
         due = due[np.lexsort((times, times < self._next_time))[: self._job_size]]
         self._taken, self._entries = entries[due], np.delete(entries, due)
         self._taken["is_due"] = 0
-        key_ids = self._key_ids(self._taken["key"])
+        keys = self._taken["key"]
+        key_ids = self._key_ids(keys)
+        closed_through = self._aggregation.closed_for(key_ids)
         return Job(
             pipeline=self._pipeline,
             partition=self._aggregation.partition,
@@ -246,10 +260,13 @@ class RepairState:
             exported=self._exported,
             upstream_partitions=self._upstream_partitions,
             entries=self._taken.copy(),
-            closed_through=self._aggregation.closed_for(key_ids),
+            closed_through=closed_through,
             first_offsets=self._first_offsets(key_ids),
             index=self._index.copy(),
             join=None if self._former_positions is None else self._former_positions.for_job(),
+            outdated_from=self._taken["first"].copy() if self._baselines is None else _outdated_from(keys, entries),
+            baselines=None if self._baselines is None else self._baselines.of_keys(keys, closed_through),
+            previews=None if self._previews is None else self._previews.as_events(),
         )
 
     def settle(self, index: TimeIndex, settlement: Settlement) -> None:
@@ -267,6 +284,8 @@ class RepairState:
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
         if self._former_positions is not None:
             self._former_positions.forget_settled(np.concatenate([self._entries, *self._added]))
+        if self._baselines is not None and settlement.baselines:
+            self._baselines.add(np.concatenate(settlement.baselines))
         self._withheld.discard(settlement.replaced, index.end)
         if len(self._index.blanks):
             self._index.learn(index)
@@ -321,6 +340,7 @@ class RepairState:
             **with_prefix("index", self._index.state(buffer)),
             **with_prefix("withheld", self._withheld.state()),
             **({} if self._former_positions is None else self._former_positions.state(buffer)),
+            **({} if self._baselines is None else self._baselines.state(buffer)),
             "births": np.array(self._births, np.int64).reshape(-1, 2),
             "counts": np.array([self.repaired, self.unrepairable, self._lacks_index], np.int64),
         }
@@ -328,12 +348,14 @@ class RepairState:
     def restore(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         """Restore a state that `state` returned, after the windows. Without arrays, the log so far has no index."""
         self._key_count, self._hashes = self._aggregation.key_count, np.zeros(0, np.int64)
+        if self._baselines is not None:
+            self._baselines.restore(arrays, self._key_hashes())
         if not arrays:
             end = self._aggregation.last_offset + 1
             self._index.advance(end, end, is_unread=False)
             self._lacks_index = True
             return
-        self._entries = load_table(arrays, "pending", pending.blank_entries).copy()
+        self._entries = pending.load_entries(arrays, "pending")
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
         self._index.restore(part_of("index", arrays))
         self._withheld.restore(part_of("withheld", arrays))
@@ -342,6 +364,14 @@ class RepairState:
         self._births = [(count, offset) for count, offset in arrays["births"].tolist()]
         self.repaired, self.unrepairable, self._lacks_index = arrays["counts"].tolist()
         self.pending = int(self._entries["events"].sum())
+
+
+def _outdated_from(keys: I64, entries: Table) -> I64:
+    """Return the earliest time of the entries of each key, and of those whose keys are not known yet."""
+    is_of_key = entries["is_row"] == 0
+    firsts = KeyTimes(entries["key"][is_of_key], entries["first"][is_of_key])
+    earliest = firsts.least_after(keys, np.full(len(keys), -ENDLESS))
+    return np.minimum(earliest, int(entries["first"][~is_of_key].min(initial=ENDLESS)))
 
 
 def _missed_events(aggregated: Aggregated, partition_time: int) -> Table:

@@ -14,12 +14,15 @@ from fluvial.stream_apps.repair.ranges import combine, find, hash_keys
 
 # The `upstream_index` of a record that only withdraws the earlier versions of its row.
 RETRACTION = -1
+# The `upstream_version` of a copy of an open window (R49). It replaces nothing.
+PREVIEW = -1
 
 
 def is_correction(batch: StageBatch, generation: int) -> Mask:
     """Return which copies of rows replace or retract earlier ones. In a repartition topic, only one generation counts."""
     events = batch.events
-    has_version = events.ok & events.longs(UPSTREAM_VERSION).valid
+    versions = events.longs(UPSTREAM_VERSION)
+    has_version: Mask = events.ok & versions.valid & (versions.values != PREVIEW)
     if "upstream_generation" in events.columns:
         has_version &= events.longs("upstream_generation").values == generation
     return has_version

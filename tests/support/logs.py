@@ -166,7 +166,7 @@ def pipelines(draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None) 
         event_time="at",
         lateness_ms=lateness,
         idle_timeout_ms=span + lateness + draw(st.sampled_from([0, 3, 40])),
-        early_ms=0 if isinstance(w, Session) else draw(st.sampled_from([0, 1, 4])),
+        early_ms=draw(st.sampled_from([0, 1, 4])),
         identity=UPSTREAM_IDENTITY if source == "rekeyed" and draw(st.booleans()) else draw(st.sampled_from(by_fields)),
         identity_has_time=draw(st.booleans()),
         value="value",

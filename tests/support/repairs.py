@@ -3,6 +3,7 @@
 import random
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -11,7 +12,8 @@ from fluvial import Declaration, testing
 from fluvial.declare.graph import Catalog
 from fluvial.engine.snapshots import arrays_of
 from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.repair.corrections import Correction
+from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder
 from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
 from fluvial.stream_apps.repair.recompute import StartRange, Surroundings
 from fluvial.stream_apps.repair.slices import Read
@@ -26,12 +28,16 @@ ORIGIN = ("source_partition", "source_offset", "generation")
 
 
 class SteppedWorker(MemoryWorker):
-    """``read_offsets`` counts what repairs have read. They cannot read event topics before ``first_offset``."""
+    """``read_offsets`` counts what repairs have read. They cannot read event topics before ``first_offset``.
 
-    def __init__(self, declaration: Declaration) -> None:
+    With ``is_live``, it has a clock, like a worker that is not bounded: see `wait`.
+    """
+
+    def __init__(self, declaration: Declaration, *, is_live: bool = False) -> None:
         super().__init__(Deployment(Catalog([declaration])))
         self.topic = next(iter(self._deployment.catalog.event_topics))
         self.read_offsets = self.first_offset = 0
+        self.is_live, self.seconds = is_live, 0
         self.ranges: list[StartRange] = []
         self.checkpoints: dict[Place, dict[str, Any]] = {}
         self._tombstones: dict[tuple[str, tuple[Any, ...]], int] = {}
@@ -55,6 +61,14 @@ class SteppedWorker(MemoryWorker):
         self.process()
         while self._repair():
             self.process()
+
+    def wait(self, seconds: int) -> None:
+        """Let time pass. Each second, all partitions publish what is overdue, and then process and repair what they have got."""
+        for _ in range(seconds):
+            self.seconds += 1
+            for place in self._stages:
+                self._publish_overdue_rows(place)
+            self.repair()
 
     def tables(self) -> Tables:
         return {name: list(rows.values()) for name, rows in self._tables.items()}
@@ -91,6 +105,9 @@ class SteppedWorker(MemoryWorker):
                     settlement = self._do_job(stage, job)
                     if rng.random() < 0.9:
                         repairs.settle(job.index, settlement)
+            if self.is_live:
+                self.seconds += rng.choice((1, 20))
+                self._publish_overdue_rows(place)
             if rng.random() < 0.3:
                 self.checkpoint(place)
             elif rng.random() < 0.1:
@@ -105,6 +122,18 @@ class SteppedWorker(MemoryWorker):
         else:
             super()._process(place)
         self._apply_tombstones()
+
+    def _publish_overdue_rows(self, place: Place) -> None:
+        stage, counts = self._stages[place], dict.fromkeys(self._deployment.plans, PARTITIONS)
+        output = stage.overdue_rows(self.seconds)
+        self._write_rows(output)
+        self._append_copies(
+            encode_output(StageOutput(rekeyed=output.rekeyed), stage.plan, self._deployment.writers, counts)
+        )
+        self._apply_tombstones()
+
+    def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
+        return replace(super()._new_encoder(stage), sends_previews=self.is_live)
 
     def _recompute(self, stage: PartitionStage, job: AnyJob) -> AnyRecomputation:
         log = self._logs[stage.plan.topic, stage.partition]

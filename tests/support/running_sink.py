@@ -18,7 +18,7 @@ from fluvial.records import Column, RecordColumns, RowError
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import TableTarget
-from fluvial.stream_apps.deletions import encode_deletions
+from fluvial.stream_apps.encoding import encode_deletions
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -51,6 +51,9 @@ class Increase(OrderedAggregate):
 
     def open(self, state: Any, start: int) -> None:
         state.total = 0.0
+        if state.before_reset == 0:  # repairs compare states, which must not differ in what has no effect
+            state.before_reset_time = 0
+            state.reset_step = 0.0
 
     def add(self: Any, state: Any, time: int, value: float) -> None:
         if state.has_baseline:

@@ -22,7 +22,7 @@ from fluvial.replay.side_tables import as_columns
 from fluvial.settings import Settings
 from fluvial.sinks.rows import OFFSET_BITS
 from fluvial.stream_apps.alert_corrections.messages import request_records
-from fluvial.stream_apps.deletions import encode_deletions
+from fluvial.stream_apps.encoding import encode_deletions
 from fluvial.stream_apps.operators.alerts import WITHDRAWN
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import Rebuild

@@ -26,7 +26,8 @@ OUTCOMES = ("records", "ticks", "aggregated", "duplicates", "late", "dead_letter
 # Rows that cannot be compared, by outcome, with the reason.
 UNCHECKED_OUTCOMES = {
     "not settled": "not settled: newer than the workers' checkpoints, or not yet in Cassandra",
-    "preview of a session": "previews of sessions that were open when a run ended",
+    "preview of a session": "early rows of sessions",
+    "preview of a rollup": "early rows of rollups, which include open windows of their sources",
     "replayed": "written by a replay, which is not recomputed",
     "repaired": "written by a repair, from events that the log no longer has or names",
     "deleted by a repair": "deleted by a repair, because they no longer follow from the events",

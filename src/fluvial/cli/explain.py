@@ -102,6 +102,7 @@ def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, An
         "window": pipeline.window.describe(),
         "time": pipeline.time,
         "lateness_ms": pipeline.lateness_ms if pipeline.window.has_history else None,
+        "previews_ms": rekey.preview_ms if rekey and rekey.row_key is not None and not rekey.join else None,
         "identity": _describe_identity(pipeline),
         "aggregates": list(pipeline.aggregates),
         "merged": [
@@ -165,6 +166,7 @@ def _facts(reader: dict[str, Any]) -> list[tuple[str, str]]:
         "lookups": ", then ".join(reader["lookups"]),
         "filter": reader["is_filtered"] and "yes",
         "computed": ", ".join(reader["computed"]),
+        "previews": _describe_previews(reader["previews_ms"]),
         "repartition": repartition
         and f"{repartition['topic']}, record key {', '.join(repartition['record_key']) or '()'}",
         "key": ", ".join(reader["key"]) or "(), a total",
@@ -175,3 +177,11 @@ def _facts(reader: dict[str, Any]) -> list[tuple[str, str]]:
         "table": f"{reader['table']}, primary key ({primary_key})",
     }
     return [(name, text) for name, text in facts.items() if text]
+
+
+def _describe_previews(interval_ms: int | None) -> str:
+    from fluvial.declare.durations import format_duration
+
+    if interval_ms is None:
+        return ""
+    return f"of open windows, within {format_duration(interval_ms)}" if interval_ms else "none, only final rows"

@@ -14,6 +14,7 @@ from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.function_digests import FunctionDescriber, ReleasedFunctionDescriber
 from fluvial.declare.pipelines import Pipeline, Rekey
+from fluvial.declare.windows import Session
 from fluvial.errors import PipelineError
 
 
@@ -47,6 +48,8 @@ def digest_of(declared: Any) -> str:
 
 def canonical(declared: Any) -> Any:
     """Return a declaration as plain values. Fields that have their default are left out, so adding one changes no digest."""
+    if isinstance(declared, Pipeline):
+        declared = _without_early_sessions(declared)
     if dataclasses.is_dataclass(declared) and not isinstance(declared, type):
         values = {
             field.name: getattr(declared, field.name)
@@ -71,6 +74,12 @@ def canonical(declared: Any) -> Any:
     return declared
 
 
+def _without_early_sessions(pipeline: Pipeline) -> Pipeline:
+    """Only a clock decides when sessions get early rows, so their interval is not part of the state."""
+    has_early_sessions = isinstance(pipeline.window, Session) and pipeline.early_ms
+    return dataclasses.replace(pipeline, early_ms=0) if has_early_sessions else pipeline
+
+
 def _own_code(kind: type[Aggregate]) -> dict[str, Any]:
     """Return what a user has written into the class of an aggregate; nothing for a built-in one."""
     own = [base for base in kind.__mro__[:-1] if not base.__module__.startswith("fluvial.aggregates.")]
@@ -93,7 +102,7 @@ def pipeline_fingerprint(pipeline: Pipeline, upstream_partitions: int, forwards:
         without_identity = dataclasses.replace(pipeline, identity=(), identity_scope=(), identity_ms=0)
         before = pipeline_fingerprint(without_identity, upstream_partitions, forwards)
         return Fingerprint(digest_of((pipeline, upstream_partitions)), before.released, before.digest)
-    values = {name: getattr(pipeline, name) for name in _RELEASED_PIPELINE_FIELDS}
+    values = {name: getattr(_without_early_sessions(pipeline), name) for name in _RELEASED_PIPELINE_FIELDS}
     values |= {"window": _released_window(pipeline), "table": _NO_TABLE, "upstream": ()}
     rekeys = tuple(_released_rekey(rekey) for rekey in forwards if rekey.selection is None)
     released = (_released_text("Pipeline", values), upstream_partitions, rekeys, *_released_functions(pipeline))

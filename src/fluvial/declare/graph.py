@@ -24,6 +24,7 @@ from fluvial.declare.lookup_plans import bind_lookups, collect_lookups, copied_f
 from fluvial.declare.nesting import check_nesting, check_weights
 from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
 from fluvial.declare.plans import TopicPlan, plan_topics, select_pipelines
+from fluvial.declare.previews import preview_interval
 from fluvial.declare.record_keys import IsDeployed, choose_record_key
 from fluvial.declare.row_schemas import field_kind, field_type, rekeyed_schema, result_schema, selected_schema
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SHIPPED_TOPICS, SOURCE_SUFFIX, Topic
@@ -362,6 +363,7 @@ class _Planner:
             selection=selection,
             origin=origin,
             row_key=source.key if isinstance(source, Pipeline) else None,
+            preview_ms=preview_interval(selection, source) if isinstance(source, Pipeline) else 0,
         )
         self._add_rekeyed_topic(rekey)
         # The items of one event are no repetitions of each other.

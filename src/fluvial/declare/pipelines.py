@@ -59,6 +59,7 @@ class Rekey:
         origin: the declaration that ``source`` names.
         row_key: set by the planner: the key of the pipeline whose rows it copies; ``()`` for joined events.
         join: set by the planner: ``source`` has both sides of this join, and the joined events are copied.
+        preview_ms: set by the planner: within this time, its reader has the events of open windows too; 0: it has not.
     """
 
     source: str
@@ -73,6 +74,7 @@ class Rekey:
     origin: "Topic | Pipeline | None" = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
     row_key: tuple[str, ...] | None = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
     join: PlannedJoin | None = field(default=None, repr=False)
+    preview_ms: int = field(default=0, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
 
     if TYPE_CHECKING:
 
@@ -90,6 +92,7 @@ class Rekey:
             origin: "Topic | Pipeline | None" = None,
             row_key: tuple[str, ...] | None = None,
             join: PlannedJoin | None = None,
+            preview_ms: int = 0,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -136,7 +139,7 @@ class Pipeline:
         event_time: the field with the time of an event; by default that of the source.
         lateness_ms: how long a window accepts events after its end; with a `Join`, how long its interval does.
         idle_timeout_ms: the time without events after which a key's windows close.
-        early_ms: the event time between early rows; 0: none.
+        early_ms: how long an event waits for an early row of its open window; 0: there are none.
         identity: replaces the topic's identity: the first of these fields that is not null identifies an event of a key.
         identity_has_time: whether the event time belongs to the identity.
         value: the field of the numeric aggregates.
@@ -416,10 +419,8 @@ class Pipeline:
             )
         if self.lateness_ms < 0 or self.early_ms < 0:
             self._refuse("lateness_ms and early_ms must not be negative")
-        if isinstance(self.window, Session) and (self.early_ms or self.top):
-            self._refuse(
-                "session windows need early_ms=0 and no top, because their start can move until they are final"
-            )
+        if isinstance(self.window, Session) and self.top:
+            self._refuse('session windows have no top in the short form; name it: aggregates={"top": Top(…)}')
         if self.idle_timeout_ms < self.window.length_ms + self.lateness_ms:
             self._refuse("idle_timeout_ms must be at least the window's size plus the lateness")
 

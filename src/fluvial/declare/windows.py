@@ -74,7 +74,7 @@ class Window(ABC):
     @property
     def default_early_ms(self) -> int:
         """The event time between early rows, unless a pipeline declares it."""
-        return 0
+        return 10 * SECOND_MS
 
     @abstractmethod
     def last_start(self, instant: Times) -> Times:
@@ -134,11 +134,6 @@ class AlignedWindow(Window):
     def windows_per_instant(self) -> int:
         """How many windows contain an instant."""
         return self.grid.size // self.grid.hop
-
-    @property
-    def default_early_ms(self) -> int:
-        """Ten seconds."""
-        return 10 * SECOND_MS
 
     def last_start(self, instant: Times) -> Times:
         """Return the start of the last window that contains an instant."""
@@ -339,6 +334,11 @@ class Latest(Window):
     def length_ms(self) -> int:
         """One millisecond."""
         return 1
+
+    @property
+    def default_early_ms(self) -> int:
+        """None: its rows are written at once."""
+        return 0
 
     def last_start(self, instant: Times) -> Times:
         """Return the instant."""

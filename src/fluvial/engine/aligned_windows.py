@@ -77,11 +77,7 @@ class AlignedWindows(ClosingWindows):
         self._holds_rows, slots = False, open_slots(self.arrays.windows)
         return self.early_rows(slots[self.arrays.windows["row"][slots] == HELD], offset)
 
-    def open_rows(self, offset: int) -> Rows:
-        return self.early_rows(open_slots(self.arrays.windows), offset)
-
     def early_rows(self, slots: I64, offset: int) -> Rows:
-        """Return the rows of `open_rows` for some windows, which are in the order of their starts."""
         out = new_output(len(slots), len(slots))
         self.arrays.state["rows"] = self.arrays.state["steps"] = 0
         emit_early(slots, offset, self.config, self.arrays, out)

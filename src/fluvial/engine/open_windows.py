@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.accumulators.base import Extent, Inputs
+from fluvial.engine.accumulators.ordered import Readings
 from fluvial.engine.layout import (
     BY_KEY,
     BY_PARTITION,
@@ -110,6 +111,10 @@ class OpenWindows(ABC):
     def take_held_rows(self, offset: int) -> Rows | None:
         """Return the early rows that `process` has left out, as of ``offset``, the last one handled. The caller writes them."""
         return None
+
+    def open_readings(self) -> list[Readings]:
+        """Return the readings of the open windows, for each ordered accumulator."""
+        return [accumulator.open_readings() for accumulator in self.accumulators.ordered]
 
     def least_start(self, limit: int) -> int:
         """Return the least start of an open window, but at most ``limit``."""
@@ -216,6 +221,13 @@ class ClosingWindows(OpenWindows):
         window_keys[is_open] = np.searchsorted(ids, window_keys[is_open])
         self.arrays = self.arrays._replace(keys=restored(keys, new_keys), record_keys=no_places(FEWEST_KEYS))
         self._rehash()
+
+    def open_rows(self, offset: int) -> Rows:
+        return self.early_rows(open_slots(self.arrays.windows), offset)
+
+    @abstractmethod
+    def early_rows(self, slots: I64, offset: int) -> Rows:
+        """Return the rows of `open_rows` for some windows, which are in the order of their starts."""
 
     @abstractmethod
     def _rehash(self) -> None:

@@ -8,6 +8,7 @@ from numpy.typing import NDArray
 
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators.base import Extent, Inputs
+from fluvial.engine.accumulators.ordered import Readings
 from fluvial.engine.layout import (
     ENTRY,
     EVENTS,
@@ -29,7 +30,7 @@ from fluvial.engine.layout import (
     no_places,
     power_of_two,
 )
-from fluvial.engine.open_windows import OUT_ROWS, ClosingWindows, new_clocks, new_output, open_slots, slots_used
+from fluvial.engine.open_windows import OUT_ROWS, ClosingWindows, new_clocks, new_output, slots_used
 from fluvial.engine.rows import Rows
 from fluvial.engine.sessions import (
     FIRST_INPUT,
@@ -72,18 +73,37 @@ class SessionWindows(ClosingWindows):
         )
         self.arrays.state["free"], self.arrays.state["free_events"] = FEWEST_SESSIONS, FEWEST_EVENTS
 
-    def open_rows(self, offset: int) -> Rows:
-        sessions = open_slots(self.arrays.windows)
-        steps = len(sessions) + int(self.arrays.windows["count"][sessions].sum())
-        out, arrays = new_output(len(sessions), steps), self.arrays._replace(tape_inputs=self._new_tape_inputs(steps))
+    def early_rows(self, slots: I64, offset: int) -> Rows:
+        """See `ClosingWindows`. Ordered aggregates need all open sessions of a key together."""
+        steps = len(slots) + int(self.arrays.windows["count"][slots].sum())
+        out, arrays = new_output(len(slots), steps), self.arrays._replace(tape_inputs=self._new_tape_inputs(steps))
         arrays.state["rows"] = arrays.state["steps"] = 0
-        emit_open(sessions, offset, self.config, arrays, out)
+        emit_open(slots, offset, self.config, arrays, out)
         # Closing a session moves the baseline of ordered aggregates, but these sessions remain open.
-        baselines = arrays_of(self.accumulators.state(SnapshotBuffer(0), self._extent(len(arrays.keys))))
+        ordered, extent = self.accumulators.ordered, self._extent(len(arrays.keys))
+        baselines = [arrays_of(accumulator.state(SnapshotBuffer(0), extent)) for accumulator in ordered]
         rows = self._aggregate(out, arrays.tape_inputs)
-        self.accumulators.restore(baselines)
+        for accumulator, state in zip(ordered, baselines, strict=True):
+            accumulator.restore(state)
         rows["final"][:] = 0
         return rows
+
+    def open_readings(self) -> list[Readings]:
+        events, accumulators = self.arrays.events, self.accumulators
+        used = np.flatnonzero(events["offset"] >= 0)
+        keys, times = self.arrays.windows["key"][events["session"][used]], events["time"][used]
+        order = np.lexsort((events["offset"][used], times, keys))
+        inputs = accumulators.from_words(np.ascontiguousarray(self.arrays.event_inputs[used[order]].T))
+        return [
+            Readings(keys[order][own.valid], times[order][own.valid], own.values[0][own.valid])
+            for accumulator, own in zip(accumulators.by_name.values(), inputs, strict=True)
+            if accumulator in accumulators.ordered
+        ]
+
+    def former_starts(self) -> tuple[I64, I64]:
+        """Return the records of the last batch that have taken the start of a session, by their numbers, and these starts."""
+        records = np.flatnonzero(self.arrays.former_starts != NO_TIME)
+        return records, self.arrays.former_starts[records]
 
     def _begin_batch(self, inputs: Sequence[Inputs], count: int) -> None:
         words = self.accumulators.as_words(inputs, count)

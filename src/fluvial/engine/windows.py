@@ -14,6 +14,7 @@ from fluvial.aggregates.named import state_column
 from fluvial.declare.pipelines import UPSTREAM_IDENTITY, Pipeline
 from fluvial.declare.windows import Latest, Session, Window
 from fluvial.engine.aligned_windows import AlignedWindows
+from fluvial.engine.changed_keys import ChangeTimer, KeyChanges
 from fluvial.engine.hashing import Interner, hash_spans
 from fluvial.engine.keys import IdTranslation, key_spans, parse_integers
 from fluvial.engine.latest import LatestEvents
@@ -22,6 +23,7 @@ from fluvial.engine.layout import (
     FOREVER,
     KEYED_TICK,
     NO_TIME,
+    ROW,
     TAG_BITS,
     Records,
     grown,
@@ -34,7 +36,7 @@ from fluvial.engine.pending import PendingWindows
 from fluvial.engine.released_checkpoints import upgrade, upgrade_clocks
 from fluvial.engine.rows import Late, Rows
 from fluvial.engine.session_windows import SessionWindows
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, with_prefix
+from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
 from fluvial.errors import PipelineError
 from fluvial.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spans, is_null
 
@@ -81,6 +83,7 @@ class Aggregated(NamedTuple):
         states: the states of the exported aggregates in each row, as columns of bytes.
         closed_before: through when the key of each record was closed before the batch. None if an event that is not
             late can never belong to a closed window.
+        deleted: key, window and origin of the early rows of sessions that now start earlier (R34); None if there are none.
     """
 
     columns: dict[str, Column]
@@ -90,6 +93,7 @@ class Aggregated(NamedTuple):
     aggregation: "Aggregation"
     states: dict[str, Column]
     closed_before: I64 | None = None
+    deleted: dict[str, Column] | None = None
 
 
 def stored_keys(pipeline: Pipeline, state: Mapping[str, NDArray[Any]]) -> tuple[list[Spans], I64]:
@@ -110,7 +114,8 @@ class Aggregation:
     """The open windows of a pipeline in one partition. Not thread-safe.
 
     ``exported`` names the aggregates whose states rollups merge. Events before the offset ``identified_from`` have no identity
-    (R36). It is `FOREVER` after a state without identities was restored, until the caller sets it.
+    (R36). It is `FOREVER` after a state without identities was restored, until the caller sets it. With ``tracks_changes``,
+    it keeps ``changes`` for `changed_rows`.
     """
 
     def __init__(
@@ -121,10 +126,12 @@ class Aggregation:
         generation: int = 0,
         upstream_partitions: int = 0,
         exported: Collection[str] = (),
+        tracks_changes: bool = False,
     ) -> None:
         self.pipeline = pipeline
         self.partition = partition
         self.generation = generation
+        self._upstream_partitions = upstream_partitions
         self._state_columns = [state_column(name) for name in exported]
         self._keys = Interner(max(len(pipeline.key), 1))
         self._translation = IdTranslation(self._keys, self._keys)
@@ -135,6 +142,10 @@ class Aggregation:
         self.windows: OpenWindows = kind(pipeline, upstream_partitions=upstream_partitions, exported=exported)
         self._pending = PendingWindows() if pipeline.early_ms and kind is AlignedWindows else None
         self._can_be_partly_late = isinstance(pipeline.window, Session) or self.windows.config.cover > 1
+        self._has_early_sessions = kind is SessionWindows and pipeline.early_ms > 0
+        self._tracks_changes = tracks_changes or self._has_early_sessions
+        self.changes, self._moved_starts = KeyChanges(), KeyChanges()
+        self._change_timer, self._move_timer = ChangeTimer(), ChangeTimer()
 
     def process(self, batch: StageBatch) -> Aggregated:
         """Aggregate a batch, and set ``last_offset`` to its last offset."""
@@ -142,8 +153,24 @@ class Aggregation:
         closed_before = self.closed_for(inputs.key) if self._can_be_partly_late else None
         rows, late = self._fold_inputs(inputs, batch)
         self._note_rows(rows)
+        if self._tracks_changes:
+            self.changes.note(inputs.key, inputs.offset, self._keys.count)
         states = {name: rows.aggregates[name] for name in self._state_columns}
-        return Aggregated(self.columns(rows), late, rows["key"], inputs, self, states, closed_before)
+        deleted = self._delete_former_starts(inputs)
+        return Aggregated(self.columns(rows), late, rows["key"], inputs, self, states, closed_before, deleted)
+
+    def _delete_former_starts(self, inputs: Records) -> dict[str, Column] | None:
+        """Return the deletions of the last batch. Whether their rows exist is unknown: another worker may have written them."""
+        if not isinstance(self.windows, SessionWindows):
+            return None
+        records, starts = self.windows.former_starts()
+        if not len(records):
+            return None
+        rows = np.zeros(len(records), ROW)
+        rows["key"], rows["offset"] = inputs.key[records], inputs.offset[records]
+        rows["start"], rows["end"] = starts, self.pipeline.window.end_of(starts)
+        self._moved_starts.note(rows["key"], rows["offset"], self._keys.count)
+        return self.columns(Rows(rows, {}))
 
     def process_backlog(self, batch: StageBatch) -> Aggregated:
         """Like `process`, but without early rows, since the next batches replace most of them. See `take_held_rows`."""
@@ -189,12 +216,50 @@ class Aggregation:
 
         ``now`` is the time of a monotonic clock in seconds.
         """
+        if self._has_early_sessions:
+            return self.columns(rows) if (rows := self._overdue_sessions(now)) else None
         if self._pending is None:
             return self.take_held_rows()
         assert isinstance(self.windows, AlignedWindows)
         wait_seconds = self.pipeline.early_ms / 1000 + GRACE_SECONDS
         slots = self._pending.take_overdue(self.windows.arrays.windows, now, wait_seconds)
         return self.columns(self.windows.early_rows(slots, self.last_offset)) if len(slots) else None
+
+    def _overdue_sessions(self, now: float) -> Rows | None:
+        # A session whose row was deleted must not be missing for a whole interval.
+        moved_after = self._move_timer.take_due(self._moved_starts.newest, now, 0.0)
+        changed_after = self._change_timer.take_due(self.changes.newest, now, self.pipeline.early_ms / 1000)
+        if changed_after is not None:
+            return self.changed_rows(changed_after)
+        return None if moved_after is None else self._rows_of_changes(self._moved_starts, moved_after)
+
+    def changed_rows(self, offset: int) -> Rows | None:
+        """Return early rows of the open windows whose keys have had events after an offset; None if there are none."""
+        return self._rows_of_changes(self.changes, offset)
+
+    def _rows_of_changes(self, changes: KeyChanges, offset: int) -> Rows | None:
+        assert isinstance(self.windows, ClosingWindows)
+        windows = self.windows.arrays.windows
+        slots = np.flatnonzero(windows["key"] >= 0)
+        slots = slots[changes.are_after(windows["key"][slots], offset)]
+        slots = slots[np.argsort(windows["start"][slots], kind="stable")]
+        return self.windows.early_rows(slots, self.last_offset) if len(slots) else None
+
+    def with_events(self, batch: StageBatch) -> "Aggregation":
+        """Return a copy that has also aggregated some earlier records, after all others."""
+        other = Aggregation(
+            self.pipeline,
+            partition=self.partition,
+            generation=self.generation,
+            upstream_partitions=self._upstream_partitions,
+            exported=self.windows.accumulators.context.exported,
+            tracks_changes=True,
+        )
+        other.restore(arrays_of(self.state()))
+        other.process_backlog(batch)
+        other.changes.include(self.changes)
+        other.last_offset = self.last_offset
+        return other
 
     def open_ends(self) -> tuple[I64, I64]:
         """Return the key id and the end of each open window."""
@@ -251,6 +316,8 @@ class Aggregation:
         ids = np.unique(np.append(window_keys, self._keys.count - 1))
         ids = ids[ids >= 0]
         self.windows.keep_keys(ids)
+        self.changes.keep(ids)
+        self._moved_starts.keep(ids)
         columns, self._keys, self._record_keys = self.key_columns(ids), Interner(self._keys.fields), Interner()
         self._keys.ids(columns)
         self._translation = IdTranslation(self._keys, self._keys)

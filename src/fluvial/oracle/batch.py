@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
 from fluvial.declare.pipelines import Pipeline
-from fluvial.oracle.oracle import Record, Row, run
+from fluvial.oracle.oracle import Record, Row, is_preview, run
 
 # Later than any event.
 _NEVER_MS = 1 << 60
@@ -15,7 +15,7 @@ def batch_rows(
 ) -> list[Row]:
     """Return a row of each window. Its ``final``, ``source_partition`` and ``source_offset`` have no meaning."""
     never_closing = replace(pipeline, early_ms=0, lateness_ms=_NEVER_MS, idle_timeout_ms=2 * _NEVER_MS)
-    events = [record for record in records if record.kind == "event"]
+    events = [record for record in records if record.kind == "event" and not is_preview(record)]
     if upstream_partitions:
         events = list(_newest_copies(events, pipeline.event_time, upstream_partitions, generation))
         upstream_partitions += 1

@@ -25,7 +25,7 @@ Kind = Literal["cell", "write timestamp", "expiry", "missing", "not expected", "
 Outcome = Literal[
     "equal", "different", "missing", "not expected", "not settled", "preview of a session", "replayed",
     "of an older generation", "older than the log", "expired", "dead-lettered by the sink", "erased", "repaired",
-    "deleted by a repair",
+    "deleted by a repair", "preview of a rollup",
 ]  # fmt: skip
 
 
@@ -138,6 +138,8 @@ class TableComparison:
         elif combining is not None:
             self.generations[generation] += 1
             self._compare_combined(identity, found, combining)
+        elif self._has_previews(found):
+            self._count("preview of a rollup")
         elif self._accept_as_repaired(identity, found):
             pass
         elif generation is not None and generation > now.generation:
@@ -177,7 +179,7 @@ class TableComparison:
             if identity in self._seen or not owns(identity):
                 continue
             part = (self._finals.get(identity) or self._open[identity])[0]
-            is_held = identity not in self._finals and part.partition in self._now.in_backlog
+            is_held = identity not in self._finals and (part.partition in self._now.in_backlog or part.has_previews)
             if is_held or identity in self._now.unsettled:
                 self._count("not settled")
             elif identity in self._now.rejected:
@@ -212,6 +214,11 @@ class TableComparison:
     def expects(self, identity: Identity) -> bool:
         """Return whether the recomputed partitions have this window."""
         return identity in self._finals or identity in self._open
+
+    def _has_previews(self, found: FoundRow) -> bool:
+        """Return whether a row is that of an open window which may include open windows of its source (R49)."""
+        row, part = found.columns, self._parts.get(found.columns["source_partition"])
+        return part is not None and part.has_previews and row["final"] is False and row["window_end"] > part.C
 
     def _compare_open(self, identity: Identity, found: FoundRow, part: Recompute, window: OpenWindow) -> None:
         offset = found.columns["source_offset"]

@@ -84,12 +84,14 @@ class OracleResult:
 
     ``rows`` are in the order they were written, early ones too; each has every column of the result row: the key
     fields, window_start, window_end, the aggregates, duplicates, final, generation, source_partition, source_offset.
+    ``deleted`` has key, start and origin of the rows that sessions have left behind (R34).
     """
 
     rows: list[Row] = field(default_factory=list)
     late: list[LateRecord] = field(default_factory=list)
     dead: list[DeadRecord] = field(default_factory=list)
     ledger: Ledger = field(default_factory=Ledger)
+    deleted: list[Row] = field(default_factory=list)
 
 
 class _NullError(Exception):
@@ -118,6 +120,11 @@ class _OneEvent:
 
     def is_null(self, name: str) -> NDArray[np.bool_]:
         return np.array([self._event[name] is None])
+
+
+def is_preview(record: Record) -> bool:
+    """Return whether a record is the copy of an open window (R49)."""
+    return record.event is not None and record.event.get("upstream_version") == -1
 
 
 def as_read_by(pipeline: Pipeline, event: Event) -> Event | None:
@@ -399,6 +406,8 @@ class Oracle:
         merged = OpenWindow(t, t + gap)
         for window in near:
             key.windows.remove(window)
+            if t < window.start:
+                self._delete(key, window.start)
             merged.events += window.events
             merged.identities |= window.identities
             merged.duplicates += window.duplicates
@@ -437,7 +446,7 @@ class Oracle:
         if identity is not None:
             window.identities.add(identity)
         early_ms = self.pipeline.early_ms
-        if early_ms == 0:
+        if early_ms == 0 or isinstance(self.pipeline.window, Session):
             return
         if is_first:
             window.next_early = t + early_ms
@@ -501,6 +510,12 @@ class Oracle:
     def _late(self, event: Event, C: Instant, t: int) -> None:
         self.result.ledger.late += 1
         self.result.late.append(LateRecord(self.offset, event, int(C - t)))
+
+    def _delete(self, key: Key, start: int) -> None:
+        origin = {"generation": self.generation, "source_partition": self.partition, "source_offset": self.offset}
+        self.result.deleted.append(
+            {**dict(zip(self.pipeline.key, key.values, strict=True)), "window_start": start, **origin}
+        )
 
     def _dead_letter(self, reason: Any) -> None:
         self.result.ledger.dead_lettered += 1

@@ -12,7 +12,7 @@ from typing import Any
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session, Window
 from fluvial.oracle.aggregates import add_readings
-from fluvial.oracle.oracle import Instant, Key, OpenWindow, Oracle, Record, Row
+from fluvial.oracle.oracle import Instant, Key, OpenWindow, Oracle, Record, Row, is_preview
 from fluvial.oracle.repaired import RepairedRows
 from fluvial.oracle.series import Event, Series
 from fluvial.oracle.windows import covering
@@ -65,6 +65,7 @@ class Recompute(Oracle):
         """
         super().__init__(pipeline, upstream_partitions, max_ahead_ms, generation, partition)
         self.repaired = None
+        self.has_previews = False
         if has_repairs:
             self.repaired = RepairedRows(pipeline, upstream_partitions=upstream_partitions, generation=generation)
         self._record: Record | None = None
@@ -88,7 +89,9 @@ class Recompute(Oracle):
 
     def _event(self, record: Record) -> None:
         self._record = record
-        if self.repaired is not None and record.event and record.event.get("upstream_version") is not None:
+        if is_preview(record):
+            self.has_previews = True
+        elif self.repaired is not None and record.event and record.event.get("upstream_version") is not None:
             self.repaired.add_correction(record)
         super()._event(record)
 
@@ -150,6 +153,9 @@ class Recompute(Oracle):
 
     def _late(self, event: Event, C: Instant, t: int) -> None:
         self.result.ledger.late += 1
+
+    def _delete(self, key: Key, start: int) -> None:
+        """Keep nothing: the session that has replaced the row is checked."""
 
     def _dead_letter(self, reason: Any) -> None:
         self.result.ledger.dead_lettered += 1

@@ -19,11 +19,13 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.plans import lineage
+from fluvial.declare.previews import previews_in
 from fluvial.errors import PipelineError
 from fluvial.oracle.batch import batch_rows
 from fluvial.oracle.comparison import WRITETIME, as_table, bits, identity
 from fluvial.oracle.from_kafka import decode, parse
 from fluvial.oracle.oracle import Oracle, OracleResult, Record, Row, run
+from fluvial.oracle.previews import with_previews
 from fluvial.producers.event_topics import event_topic
 from fluvial.testing.cassandra import RowCells, python_value
 from fluvial.testing.loop import Trace
@@ -91,18 +93,14 @@ class Checks:
         """Return the values of a topic that fluvial has written."""
         return [dict(r.event or {}) for p in range(PARTITIONS) for r in self.records(topic, p)]
 
-    def _run_oracle(
-        self, pipeline: Pipeline, p: int, generation: int, below: int | None = None, *, exhausted: bool = False
-    ) -> OracleResult:
-        records = self.logs[pipeline.source, p]
-        return run(
-            pipeline,
-            records if below is None else [r for r in records if r.offset < below],
-            upstream_partitions=self.upstream(pipeline),
-            generation=generation,
-            partition=p,
-            exhausted=exhausted,
-        )
+    def _run_oracle(self, pipeline: Pipeline, p: int, generation: int, below: float = math.inf) -> OracleResult:
+        records = [record for record in self.logs[pipeline.source, p] if record.offset < below]
+        return run(pipeline, records, upstream_partitions=self.upstream(pipeline), generation=generation, partition=p)
+
+    def _events_before(self, pipeline: Pipeline, p: int, generation: int, below: float) -> list[Record]:
+        """Return the records before an offset, and the previews that early rows include then."""
+        records = [record for record in self.logs[pipeline.source, p] if record.offset < below]
+        return with_previews(pipeline, records, upstream_partitions=self.upstream(pipeline), generation=generation)
 
     def upstream(self, pipeline: Pipeline) -> int:
         """Return the number of partitions from which the pipeline's source is rekeyed."""
@@ -153,7 +151,11 @@ class Checks:
                     missing.discard(at)
                 elif not self._follows_from_prefix(pipeline, row):
                     yield f"I1: {pipeline.result_topic}: no prefix of the log results in this row: {row}"
-            for row in deletions:
+            moved = {_version(pipeline, row) for _, result in results for row in result.deleted}
+            for at in sorted(moved - {_version(pipeline, row) for row in deletions}):
+                if at[-len(_ORIGIN)] == self.newest:
+                    yield f"I1: {pipeline.name}: the former start of a session was not deleted: {at}"
+            for row in (row for row in deletions if _version(pipeline, row) not in moved):
                 if identity(pipeline, row) in self._batch(pipeline.name, *_origin(row)):
                     yield f"I1: {pipeline.result_topic}: a row that follows from the log is deleted: {row}"
             yield from (f"I1: {pipeline.name}: no final row {at} was published" for at in sorted(missing))
@@ -163,7 +165,18 @@ class Checks:
         generation, partition, offset = _origin(row)
         declared = next(p for p in self.generations[generation].pipelines if p.name == pipeline.name)
         if not row["final"]:
-            result = self._run_oracle(declared, partition, generation, below=offset + 1, exhausted=True)
+            records, upstream = (
+                self._events_before(declared, partition, generation, offset + 1),
+                self.upstream(declared),
+            )
+            result = run(
+                declared,
+                records,
+                upstream_partitions=upstream,
+                generation=generation,
+                partition=partition,
+                exhausted=True,
+            )
             open_rows = {identity(pipeline, r): r for r in result.rows}
             if _has_values(row, open_rows.get(identity(pipeline, row)), ("source_offset",)):
                 return True
@@ -172,7 +185,7 @@ class Checks:
 
     def _compute_batch(self, name: str, generation: int, partition: int, below: float) -> dict[Any, Row]:
         pipeline = next(p for p in self.generations[generation].pipelines if p.name == name)
-        records = [record for record in self.logs[pipeline.source, partition] if record.offset < below]
+        records = self._events_before(pipeline, partition, generation, below)
         rows = batch_rows(pipeline, records, upstream_partitions=self.upstream(pipeline), generation=generation)
         return {identity(pipeline, row): row for row in rows}
 
@@ -181,8 +194,9 @@ class Checks:
         rows, deletions = self.changes(pipeline)
         for (name, _, generation), result in self.oracle.items():
             if name == pipeline.name and generation == self.newest:
-                # Early rows that lack a correction are left out.
-                rows += [row for row in result.rows if row["final"] or not self.simulation.plan.repairs]
+                # Early rows that lack a correction or previews are left out.
+                has_all_rows = not self.simulation.plan.repairs and not previews_in(pipeline)
+                rows += [row for row in result.rows if row["final"] or has_all_rows]
         deleted = as_table(pipeline, deletions)
         written = as_table(pipeline, rows).items()
         return {at: row for at, row in written if at not in deleted or row[WRITETIME] > deleted[at][WRITETIME]}

@@ -323,15 +323,17 @@ class MemoryWorker:
         return bool(due)
 
     def _do_job(self, stage: PartitionStage, job: AnyJob) -> Settlement:
-        recomputation = self._recompute(stage, job)
-        counts = dict.fromkeys(self._deployment.plans, PARTITIONS)
-        encoder = CorrectionEncoder(stage.plan, self._deployment.writers, counts, stage.rebuilds.deployment)
+        recomputation, encoder = self._recompute(stage, job), self._new_encoder(stage)
         for correction in recomputation.corrections:
             if isinstance(correction, Correction):
                 self._write_rows(StageOutput(rows=[(job.pipeline, correction.result_rows)]))
                 self._delete_rows(correction)
             self._append_copies(encoder.encode_copies(correction))
         return recomputation.settlement()
+
+    def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
+        counts = dict.fromkeys(self._deployment.plans, PARTITIONS)
+        return CorrectionEncoder(stage.plan, self._deployment.writers, counts, stage.rebuilds.deployment)
 
     def _recompute(self, stage: PartitionStage, job: AnyJob) -> AnyRecomputation:
         log = self._logs[stage.plan.topic, stage.partition]
@@ -380,6 +382,8 @@ class MemoryWorker:
                 key = _primary_key(pipeline, row)
                 if key not in table or table[key]["source_offset"] <= row["source_offset"]:
                     table[key] = row
+        for pipeline, columns in output.deleted:
+            self._delete_rows(Correction(pipeline, {}, columns))
 
     def _delete_rows(self, correction: Correction) -> None:
         pipeline = correction.pipeline

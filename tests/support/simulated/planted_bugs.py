@@ -28,6 +28,7 @@ from fluvial.stream_apps.alert_corrections import pending as pending_alerts
 from fluvial.stream_apps.alert_corrections.pending import PendingCorrections
 from fluvial.stream_apps.operators import repartition as rekeying
 from fluvial.stream_apps.operators.alerts import RowRule, SilenceRule
+from fluvial.stream_apps.operators.previews import Previews
 from fluvial.stream_apps.repair import corrections
 from fluvial.stream_apps.repair.corrections import CorrectionEncoder
 from fluvial.stream_apps.repair.recompute import Recomputation
@@ -310,6 +311,22 @@ def correction_with_an_old_offset(stamp: Any, *arguments: Any) -> Any:
 @plant(plan_filters.with_late_events, corrections, "encode_deletions")
 def merged_sessions_remain(encode: Any, *arguments: Any) -> Any:
     return replace(encode(*arguments), records=[])
+
+
+@plant(plan_filters.with_late_events, Aggregation, "_delete_former_starts")
+def early_row_of_a_session_remains_under_its_former_start(*_: Any) -> None:
+    return None
+
+
+@plant(plan_filters.late_events_of_rollups, Previews, "_drop_outdated")
+def preview_counts_besides_its_final_row(drop: Any, previews: Previews) -> None:
+    previews._finals = [previews._finals[0][:, :0]]
+    drop(previews)
+
+
+@plant(plan_filters.late_events_of_rollups, Previews, "as_events")
+def early_rows_of_rollups_lack_previews(*_: Any) -> None:
+    return None
 
 
 @plant(plan_filters.with_late_events, sink_app, "deletion_batches")

@@ -36,7 +36,6 @@ SESSIONS = replace(
     window=Session(6 * SECOND_MS),
     time="partition",
     lateness_ms=4 * SECOND_MS,
-    early_ms=0,
     aggregates=("count", "sum", "last"),
     table=Table("sessions", ("device",), "month"),
 )

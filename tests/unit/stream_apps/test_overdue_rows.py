@@ -73,7 +73,7 @@ def test_open_windows_are_published_at_once_after_a_restart():
     assert restarted.overdue_rows(10_000).rows == []
 
 
-@pytest.mark.parametrize("window", sorted(WINDOWS.keys() - {"session", "latest"}))
+@pytest.mark.parametrize("window", sorted(WINDOWS.keys() - {"latest"}))
 @given(data=st.data())
 def test_overdue_rows_are_those_of_the_log_up_to_their_offset_and_change_no_other_row(window, data):
     declared = pipelines(WINDOWS[window]) | pipelines_with_named_aggregates(WINDOWS[window])
@@ -84,12 +84,15 @@ def test_overdue_rows_are_those_of_the_log_up_to_their_offset_and_change_no_othe
     aggregation, undisturbed = (Aggregation(pipeline, partition=0, upstream_partitions=upstream) for _ in range(2))
     table, done = {}, []
     for number, batch in enumerate(filter(None, cut(records, data.draw(batchings(len(records)))))):
-        rows = rows_of(aggregation.process(batch_of(batch, FIELDS, pipeline)).columns)
+        aggregated = aggregation.process(batch_of(batch, FIELDS, pipeline))
+        rows = rows_of(aggregated.columns)
         assert repr(rows) == repr(rows_of(undisturbed.process(batch_of(batch, FIELDS, pipeline)).columns))
         overdue = rows_of(columns) if (columns := aggregation.overdue_rows(number * 1e9)) else []
         done += batch
         expected = run(pipeline, done, upstream_partitions=upstream, exhausted=True).rows
         assert set(map(exactly, overdue)) <= set(map(exactly, expected))
+        for row in rows_of(aggregated.deleted) if aggregated.deleted else ():
+            table.pop(window_of(pipeline, row), None)
         table |= {window_of(pipeline, row): row.get("count") for row in (*rows, *overdue)}
         assert table == {window_of(pipeline, row): row.get("count") for row in expected}
 

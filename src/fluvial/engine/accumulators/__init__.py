@@ -44,6 +44,7 @@ class Accumulators:
             is_alone = isinstance(aggregate, Top) or aggregate.where is not None
             groups.setdefault(name if is_alone else state_key(aggregate), {})[name] = aggregate
         self.by_name = {min(group): _new_accumulator(group, self.context) for group in groups.values()}
+        self.ordered = [one for one in self.by_name.values() if isinstance(one, OrderedAccumulator)]
 
     def read(self, columns: Mapping[str, Column], is_event: Mask) -> list[Inputs]:
         """Return the inputs of each accumulator from the fields of a batch."""

@@ -251,7 +251,7 @@ class OrderedAccumulator(RecordAccumulator):
 
     def states_at(self, keys: I64, times: I64, readings: Readings) -> Table:
         """Return the baselines of keys after their readings before some times. Both ascend like those of the readings."""
-        add = type(self.aggregate).add  # type: ignore[attr-defined]
+        add = type(self.aggregate).add
         kernel, states = self.kernel(_continue_baselines, add_event=add), np.empty(len(keys), self.blank.dtype)
         kernel.run(self.label(self.name), *readings, keys, times, self.parameters, self.states.copy(), states)
         return states

@@ -60,7 +60,7 @@ def disordered(seed: int, count: int = 240) -> list[dict[str, Any]]:
 
 
 def run_with_failures(declaration: Declaration, events: list[dict[str, Any]], seed: int, until_ms: int | None) -> Any:
-    worker, rng, sent = SteppedWorker(declaration), random.Random(seed), 0
+    worker, rng, sent = SteppedWorker(declaration, is_live=True), random.Random(seed), 0
     while sent < len(events):
         size = rng.choice((1, 5, 60))
         worker.publish_events(worker.topic, events[sent : sent + size])

@@ -9,7 +9,21 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluvial import Count, Declaration, Increase, Last, Max, Pipeline, Rekey, Session, Sum, Top, Tumbling, testing
+from fluvial import (
+    Count,
+    Declaration,
+    Increase,
+    Last,
+    Max,
+    Pipeline,
+    Rekey,
+    Session,
+    Sum,
+    Surprise,
+    Top,
+    Tumbling,
+    testing,
+)
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.graph import Catalog
 from fluvial.declare.topics import READINGS
@@ -20,7 +34,8 @@ from fluvial.stream_apps.operators import repartition
 from fluvial.stream_apps.repair import index, pending, recompute
 from fluvial.stream_apps.repair.recompute import StartRange
 from fluvial.timestamps import ms_from_datetime
-from support.repairs import SteppedWorker
+from support.aggregates import Rises
+from support.repairs import SteppedWorker, assert_same_tables, in_order
 
 ROOT = Path(__file__).parents[4]
 HOURS = Pipeline(READINGS, key="sensor_id", window=Tumbling(HOUR_MS), aggregates={"n": Count()}, table="hours")
@@ -83,6 +98,70 @@ def test_a_repair_reads_no_more_of_a_log_that_is_ten_times_longer(pipeline: Pipe
         read_offsets.append(worker.read_offsets)
         assert worker.ledger("hours")["repaired"] == 1
     assert 0 < read_offsets[0] == read_offsets[1] < 40
+
+
+LONG_MEMORIES = {"rate": Increase("value", max_rate=100), "surprise": Surprise("value"), "own": Rises("value")}
+
+
+@pytest.mark.parametrize("window", [Tumbling(HOUR_MS), Session(5 * MINUTE_MS)])
+@pytest.mark.parametrize("name", LONG_MEMORIES)
+def test_a_repair_of_a_long_memory_reads_no_more_of_a_log_that_is_ten_times_longer(name: str, window: Any) -> None:
+    declaration, read_offsets = Declaration(replace(HOURS, window=window, aggregates={"n": LONG_MEMORIES[name]})), []
+    for hours in (16, 160):
+        worker = SteppedWorker(declaration)
+        send_hours(worker, hours)
+        for place in list(worker.stages):
+            worker.checkpoint(place)
+            worker.restart(place)
+        worker.send(late := readings([60 * (hours - 3) + 53]))
+        worker.repair()
+        read_offsets.append(worker.read_offsets)
+        events = [*readings(range(0, 60 * hours, 10)), *late]
+        worker.publish_ticks(400 * DAY_MS)
+        expected = in_order(declaration, events, 400 * DAY_MS)["hours"]
+        assert [row["n"] for row in worker.run().rows] == [row["n"] for row in expected]
+    assert 0 < read_offsets[1] <= 2 * read_offsets[0] < 120
+
+
+def test_a_repair_of_a_long_memory_skips_the_time_in_which_its_key_was_silent() -> None:
+    hours = replace(HOURS, key=("sensor_id", "metric"), time="partition", aggregates={"n": Surprise("value")})
+    worker = SteppedWorker(Declaration(hours))
+    rare = [reading | {"metric": "rare"} for reading in readings([0, 60 * 97])]
+    new = readings([60 * 97])[0] | {"metric": "new"}
+    worker.send(rare[:1])
+    send_hours(worker, 100)
+
+    worker.send([rare[1], new])
+    worker.repair()
+
+    assert 0 < worker.read_offsets < 30
+    worker.publish_ticks(400 * DAY_MS)
+    events = [*rare, new, *readings(range(0, 6_000, 10))]
+    assert_same_tables(worker.run().tables, in_order(Declaration(hours), events, 400 * DAY_MS))
+
+
+def test_baselines_grow_with_the_logarithm_of_a_key_s_age() -> None:
+    worker = SteppedWorker(Declaration(replace(HOURS, aggregates={"n": Surprise("value")})))
+    for hour in range(300):
+        worker.send(readings([60 * hour]))
+    (stage,) = (stage for stage in worker.stages.values() if stage.records)
+    assert 8 <= len(stage.state()["components"]["hours"]["arrays"]["repairs.baselines"]) <= 20
+
+
+@pytest.mark.parametrize("lost", ["baselines", "records"])
+def test_without_a_usable_baseline_a_repair_reads_what_remains_of_the_history(
+    lost: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(index, "SLICE_EVENTS", 6)
+    worker = SteppedWorker(Declaration(replace(HOURS, aggregates={"n": LONG_MEMORIES["rate"]})))
+    worker.send(readings(range(0, 600, 10)))
+    if lost == "baselines":
+        restart_without_index(worker)
+    else:
+        worker.first_offset = 12
+    worker.send(readings([355]))
+    worker.repair()
+    assert [rows(worker)[hour] for hour in (5, 6, 7)] == [65, 55, 60]
 
 
 def test_a_broken_clock_does_not_make_other_repairs_read_its_batches() -> None:
