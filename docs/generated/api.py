@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from fluvial.api.app import document
+from fluvial.api.openapi import body_members
 from fluvial.api.problems import KINDS
 
 from . import NOTE, cell
@@ -30,8 +31,9 @@ def page() -> str:
 
 def _operation(method: str, path: str, operation: dict[str, Any]) -> Iterator[str]:
     yield from (f"## {method.upper()} {path}", "", f"{operation['summary']}. {operation['description']}", "")
-    if parameters := operation.get("parameters"):
-        yield from ("| parameter | | meaning |", "|---|---|---|")
+    body = operation.get("requestBody", {}).get("content", {}).get("application/json")
+    if parameters := body_members(body["schema"]) if body else operation.get("parameters"):
+        yield from (f"| {'member of the JSON body' if body else 'parameter'} | | meaning |", "|---|---|---|")
         for p in parameters:
             yield f"| `{p['name']}` | {_rule(p)} | {cell(p['description'])} |"
         yield ""

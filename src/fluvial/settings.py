@@ -271,7 +271,7 @@ class CassandraSettings(_Section):
     results_archive: str | None = Field(
         None,
         description="directory or URL where `fluvial archive --results` keeps final rows; `fluvial query` names it when rows "
-        "have expired",
+        "have expired, and SQL has them as the tables archived_…",
     )
 
 
@@ -462,6 +462,11 @@ class ApiSettings(_Section):
     )
     tls_cert: Path | None = Field(None, description="certificate chain (PEM); enables TLS")
     tls_key: Path | None = Field(None, description="private key of the certificate (PEM)")
+    mysql_url: str | None = Field(
+        None,
+        pattern=r"^mysql://",
+        description="also serve SQL over the MySQL protocol, with the same keys and certificate: mysql://127.0.0.1:3306",
+    )
     cassandra_username: str | None = Field(
         None, description="Cassandra role with read access only; unset: cassandra.username"
     )
@@ -500,6 +505,22 @@ class ApiSettings(_Section):
         False, description="log every HTTP request: client, name of the API key, method, path, status, size, duration"
     )
     drain_seconds: float = Field(10.0, gt=0, description="how long open responses may take to complete after SIGTERM")
+
+
+class SqlSettings(_Section):
+    """SQL statements of `fluvial sql`, the API and the MySQL protocol."""
+
+    max_read: int = Field(
+        10_000_000, ge=1, description="a statement that would read more rows is refused, unless its caller allows it"
+    )
+    timeout_seconds: float = Field(120.0, gt=0, description="time limit of a statement")
+    memory_mb: int = Field(1_024, ge=64, description="memory limit of a statement")
+    concurrency: int = Field(
+        4, ge=1, description="number of statements that the API runs at the same time, each in a process; others wait"
+    )
+    events_archive: str | None = Field(
+        None, description="directory or URL of `fluvial archive --decoded`; its topics become the tables events_…"
+    )
 
 
 class WatchSettings(_Section):
@@ -553,6 +574,7 @@ class Settings(_Section):
     sink: SinkSettings = SinkSettings()
     gateway: GatewaySettings = GatewaySettings()
     api: ApiSettings = ApiSettings()
+    sql: SqlSettings = SqlSettings()
     watch: WatchSettings = WatchSettings()
     alerts: AlertSettings = AlertSettings()
     traces: TraceSettings = TraceSettings()

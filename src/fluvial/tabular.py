@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, BinaryIO, Literal, TypeVar, cast
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -21,7 +21,10 @@ BINARY: frozenset[Format] = frozenset({"parquet", "arrow"})
 # Columns that are not shown on a terminal: the origin of a row, and its bucket.
 PROVENANCE = frozenset({"generation", "source_partition", "source_offset", "window_end", "day", "month"})
 
+Rows = TypeVar("Rows", bound=Any)
+
 LISTED = 5
+_WHOLE_SECOND = re.compile(r"(T\d\d:\d\d:\d\d)\.000(Z|[+-]\d\d:\d\d|)$")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 # Spreadsheets read a cell as a formula if it begins with one of these signs, also in full-width form.
 _FORMULA = r"(^|[;\t\r\n])([\s\x00\"]*)([=+\-@＝＋－＠])"
@@ -33,7 +36,7 @@ class FileError(FluvialError):
 
 
 def write(table: pa.Table, fmt: Format, out: BinaryIO) -> None:
-    """Write a table; formats without a type for times have them as RFC 3339 text in UTC."""
+    """Write a table; formats without a type for times have them as RFC 3339 text, in the zone of their column."""
     match fmt:
         case "table":
             out.write(align_columns(table).encode())
@@ -115,13 +118,30 @@ def align_columns(table: pa.Table) -> str:
     shown = _plain(table)
     right = [pa.types.is_integer(f.type) or pa.types.is_floating(f.type) for f in table.schema]
     cells = [[_text(v) for v in column.to_pylist()] for column in shown.columns]
-    lines = aligned_lines([shown.column_names, *zip(*cells, strict=True)], right)
+    lines = aligned_lines([[printable(name) for name in shown.column_names], *zip(*cells, strict=True)], right)
     return "\n".join(lines) + "\n"
 
 
 def readable_columns(table: pa.Table, constant: Sequence[str]) -> pa.Table:
     """Return the columns to show on a terminal: without the requested key and the origin of the rows."""
     return table.select([c for c in table.column_names if c not in PROVENANCE and c not in constant])
+
+
+def in_zone(rows: Rows, zone: str | None) -> Rows:
+    """Return a table or batch whose times are the same instants, shown in a time zone. None changes nothing."""
+    if zone is None:
+        return rows
+    types = [pa.timestamp(kind.unit, zone) if pa.types.is_timestamp(kind) else kind for kind in rows.schema.types]
+    return cast(Rows, rows.cast(pa.schema(zip(rows.schema.names, types, strict=True))))
+
+
+def time_texts(column: Any) -> Any:
+    """Return times as RFC 3339 with the offset of their zone, if they have one; with µs only if some have any."""
+    zone = column.type.tz
+    if column.type.unit == "us":
+        with suppress(pa.ArrowInvalid):
+            column = column.cast(pa.timestamp("ms", zone))
+    return pc.strftime(column, "%Y-%m-%dT%H:%M:%S" + {None: "", "UTC": "Z"}.get(zone, "%Ez"))
 
 
 def escape_formulas(column: Any) -> Any:
@@ -149,8 +169,8 @@ def _text(value: Any) -> str:
         case list():
             shown = ", ".join(_text(v) for v in value[:LISTED])
             return f"{shown} … {len(value) - LISTED} more" if len(value) > LISTED else shown
-        case str() if len(value) > 5 and value.endswith(".000Z"):
-            value = value.removesuffix(".000Z") + "Z"
+        case str():
+            value = _WHOLE_SECOND.sub(r"\1\2", value)
     return printable(str(value))
 
 
@@ -164,7 +184,7 @@ def _plain(table: pa.Table) -> pa.Table:
     columns = []
     for column in table.columns:
         if pa.types.is_timestamp(column.type):
-            columns.append(pc.strftime(column, "%Y-%m-%dT%H:%M:%SZ"))
+            columns.append(time_texts(column))
         elif pa.types.is_date(column.type):
             columns.append(pc.strftime(column, "%Y-%m-%d"))
         else:

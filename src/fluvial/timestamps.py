@@ -1,7 +1,7 @@
 """Instants from and to text (RFC 3339, dates, ``now``, relative ones like ``-1h``) and epoch milliseconds."""
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime, timedelta, tzinfo
 
 from fluvial.errors import FluvialError
 
@@ -23,8 +23,10 @@ class TimeFormatError(FluvialError):
     """A text is not a valid time or duration."""
 
 
-def parse_time(text: str, now: datetime) -> datetime:
-    """Parse a time, to the millisecond. Without a time zone it is UTC; a date means its midnight.
+def parse_time(text: str, now: datetime, zone: tzinfo = UTC) -> datetime:
+    """Parse a time, to the millisecond. Without an offset it is in ``zone``; a date means its midnight.
+
+    A local time that occurs twice means the first one.
 
     Raises:
         TimeFormatError: the text is invalid, or outside of the years 1 to 9998.
@@ -39,7 +41,7 @@ def parse_time(text: str, now: datetime) -> datetime:
             moment = now + (1 if sign == "+" else -1) * float(amount) * _UNITS[unit]
         else:
             moment = datetime.fromisoformat(given)
-        moment = moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
+        moment = (moment.replace(tzinfo=zone) if moment.tzinfo is None else moment).astimezone(UTC)
     except (ValueError, OverflowError):
         raise TimeFormatError(
             f"{text!r} is not a valid time",

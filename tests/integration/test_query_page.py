@@ -1,7 +1,8 @@
-"""The commands and programs in docs/queries.md work as shown, with a real Cassandra."""
+"""The commands and programs in docs/queries.md and docs/sql.md work as shown, with a real Cassandra."""
 
 import asyncio
 import os
+import shlex
 import sys
 from collections.abc import Iterator
 from datetime import UTC, datetime
@@ -20,6 +21,7 @@ from fluvial.sinks.series_catalogue import rebuild_series
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
+from support.commands import Commands
 from support.markdown import File, steps
 from support.running_sink import minute_columns, shipped_tables
 
@@ -92,6 +94,20 @@ def test_commands_in_the_docs(environment: dict[str, str], tmp_path: Path) -> No
             commands.append(step.line)
     assert commands[-1] == "python ask.py"
     assert (tmp_path / "hour.png").read_bytes()[:4] == b"\x89PNG"
+
+
+def test_statements_in_the_docs(environment: dict[str, str], tmp_path: Path) -> None:
+    commands, statements = Commands(environment, tmp_path), 0
+    for step in steps(PAGE.with_name("sql.md")):
+        if isinstance(step, File):
+            step.write(tmp_path)
+        elif step.line.startswith("fluvial"):
+            printed = commands.run(*shlex.split(step.line)[1:], code=step.output.startswith("Error"))
+            step.check(printed.out or printed.err)
+            statements += 1
+        elif step.line.startswith("python"):
+            step.run(tmp_path, environment)
+    assert statements == 4
 
 
 def test_rebuilt_catalogue_has_all_keys_and_hours(tables: CassandraSettings) -> None:

@@ -6,11 +6,13 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from fluvial.alerts.stored import TABLE as ALERTS
 from fluvial.api.problems import ApiError
 from fluvial.declare.graph import Catalog
 from fluvial.declare.plans import event_topic_of, lineage
 from fluvial.query import key_text
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
+from fluvial.sql import Permissions
 from fluvial.web.access_log import log_user
 from fluvial.web.keys import Grant, RateLimiter
 
@@ -86,6 +88,15 @@ class ReadAccess:
         if prefix.startswith(self.begin):
             return prefix
         return self.begin if self.begin.startswith(prefix) else None
+
+    @property
+    def permissions(self) -> Permissions:
+        """The same restrictions for SQL. The prefix applies to each alert, because their partitions have those of all series."""
+        return Permissions(
+            lambda table: self.grant.may_read(table) if table == ALERTS else self.may_read(table),
+            self.grant.prefix,
+            self.may_read_alert,
+        )
 
     def may_read_alert(self, pipeline: str, key: str) -> bool:
         """Return whether the caller may read an alert on a series of a pipeline."""

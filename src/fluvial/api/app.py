@@ -20,6 +20,7 @@ from fluvial.api.openapi import openapi_document, page
 from fluvial.api.parameters import NoParameters
 from fluvial.api.problems import ApiError, response
 from fluvial.api.routes import live_router, rows_router, tables_router
+from fluvial.api.sql import sql_router
 from fluvial.metrics import render
 
 _ABOUT = (
@@ -55,9 +56,9 @@ def api_app(api: Api) -> ASGIApp:
     async def other(request: Request, e: Exception) -> Response:
         assert isinstance(e, HTTPException)
         kind = {404: "unknown-path", 405: "bad-method"}.get(e.status_code, "bad-parameter")
-        return await refused(
-            request, ApiError(kind, f"{request.method} {request.url.path[:200]}: {e.detail}", hint="see /v1/docs")
-        )
+        message = f"{request.method} {request.url.path[:200]}: {e.detail}"
+        allowed = "POST" if (e.headers or {}).get("Allow") == "POST" else "GET"
+        return await refused(request, ApiError(kind, message, hint="see /v1/docs", allowed_method=allowed))
 
     async def gone(request: Request, e: Exception) -> Response:
         return Response(status_code=499)
@@ -96,7 +97,7 @@ def _routes() -> FastAPI:
         redirect_slashes=False,
         license_info={"name": "Apache-2.0", "identifier": "Apache-2.0"},
     )
-    for each in (tables_router, rows_router, live_router, router):
+    for each in (tables_router, rows_router, sql_router, live_router, router):
         app.include_router(each)
     return app
 

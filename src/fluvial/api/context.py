@@ -23,6 +23,8 @@ from fluvial.api.live import LiveHub
 from fluvial.api.parameters import CursorSigner, Limits
 from fluvial.api.problems import ApiError
 from fluvial.api.reader import ApiReader
+from fluvial.api.statements import StatementRunner
+from fluvial.declare.windows import Window
 from fluvial.metrics import counter, gauge, histogram
 
 T = TypeVar("T")
@@ -34,6 +36,7 @@ log = logging.getLogger(__name__)
 # The duration of a stream depends on its client.
 _STREAMS = ("text/event-stream", "application/x-ndjson", "text/csv", "application/vnd.apache.arrow.stream")
 OTHER = "other"
+_SQL = ("POST", "/v1/sql")
 
 
 class ApiMetrics:
@@ -75,6 +78,9 @@ class Api:
     pipeline: Callable[[], Any] | None = None
     live: LiveHub | None = None
     rules: Callable[[], tuple[str, ...]] = tuple
+    sql: StatementRunner | None = None
+    # The windows of the declared tables.
+    windows: Mapping[str, Window] = field(default_factory=dict)
     in_flight: int = field(default=0, init=False)
 
     async def in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
@@ -190,7 +196,9 @@ class RequestMetrics:
             self._counts.in_progress.dec()
             route = route_of(scope)
             self._counts.requests.labels(
-                route, scope["method"] if scope["method"] == "GET" else OTHER, str(status)
+                route,
+                scope["method"] if scope["method"] == "GET" or (scope["method"], route) == _SQL else OTHER,
+                str(status),
             ).inc()
             self._counts.sent.labels(route).inc(sent)
             if not streams:

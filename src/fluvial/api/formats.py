@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.ipc
 
 from fluvial.api.problems import ApiError
-from fluvial.tabular import escape_formulas
+from fluvial.tabular import escape_formulas, time_texts
 
 Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
 MEDIA_TYPES: Mapping[Format, str] = {
@@ -159,6 +159,10 @@ def instants(column: pa.Array) -> pa.Array:
     """Return times as RFC 3339 and dates as ISO 8601 text; without milliseconds if all are zero."""
     if pa.types.is_date(column.type):
         return column.cast(pa.string())
+    if column.type.tz != "UTC" or column.type.unit == "us":
+        texts = time_texts(column)
+        is_whole = pc.all(pc.match_substring_regex(texts, r"\.000(\D|$)")).as_py()
+        return pc.replace_substring(texts, ".000", "") if is_whole else texts
     whole = column.cast(pa.timestamp("s"), safe=False)
     exact = pc.all(pc.equal(whole.cast(pa.timestamp("ms")), column.cast(pa.timestamp("ms"), safe=False)))
     seconds = whole if exact.as_py() in (True, None) else column.cast(pa.timestamp("ms"), safe=False)
@@ -190,7 +194,7 @@ def csv(
     batches: Iterator[pa.RecordBatch], schema: pa.Schema, cells: Callable[[pa.Array], pa.Array] = csv_cells
 ) -> Iterator[bytes]:
     """Yield a header and one line per row; lists are JSON, nulls are empty."""
-    header = [f'"{name}"' for name in schema.names]
+    header = ['"' + name.replace('"', '""') + '"' for name in schema.names]
     yield (",".join(header) + "\n").encode()
     options = pyarrow.csv.WriteOptions(include_header=False)
     for batch in batches:
@@ -207,6 +211,19 @@ def arrow(batches: Iterator[pa.RecordBatch], schema: pa.Schema) -> Iterator[byte
             stream.write_batch(batch)
             yield _drain(out)
     yield _drain(out)
+
+
+def encode_stream(batches: Iterator[pa.RecordBatch], schema: pa.Schema, form: Format) -> Iterator[bytes]:
+    """Yield rows in one of the `STREAMS`."""
+    match form:
+        case "csv":
+            return csv(batches, schema)
+        case "spreadsheet":
+            return csv(batches, schema, spreadsheet_cells)
+        case "arrow":
+            return arrow(batches, schema)
+        case _:
+            return ndjson(batches)
 
 
 def json_value(value: Any) -> Any:

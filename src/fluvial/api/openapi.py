@@ -165,6 +165,9 @@ def page(document: dict[str, Any]) -> str:
             if o.get("parameters"):
                 rows = "".join(_parameter(p) for p in o["parameters"])
                 parts.append(f"<table><tr><th>parameter<th>required<th>meaning</tr>{rows}</table>")
+            for body in o.get("requestBody", {}).get("content", {}).values():
+                rows = "".join(map(_parameter, body_members(body["schema"])))
+                parts.append(f"<table><tr><th>member of the JSON body<th>required<th>meaning</tr>{rows}</table>")
             answers = ", ".join(f"{status} {escape(a['description'])}" for status, a in o["responses"].items())
             parts.append(f"<p>Responses: {answers}.</p>")
     kinds = "".join(
@@ -172,6 +175,14 @@ def page(document: dict[str, Any]) -> str:
     )
     parts.append(f"<h2>Problems</h2><table><tr><th>urn:fluvial:problem:…<th>status<th>title</tr>{kinds}</table></html>")
     return "\n".join(parts)
+
+
+def body_members(schema: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the members of a request's body in the form of parameters."""
+    return [
+        {"name": name, "required": name in schema["required"], "description": member["description"], "schema": member}
+        for name, member in schema["properties"].items()
+    ]
 
 
 def _parameter(p: dict[str, Any]) -> str:

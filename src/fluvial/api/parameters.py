@@ -14,15 +14,18 @@ import re
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, tzinfo
 from typing import Annotated, Any, Literal, get_args
 
 from pydantic import BaseModel, ConfigDict, Field
 
 from fluvial.api.formats import Format
 from fluvial.api.problems import ApiError
+from fluvial.declare.calendars import load_zone
+from fluvial.declare.windows import Calendar, Window
 from fluvial.errors import FluvialError
 from fluvial.query import QueryError, TimeRange, iso, parse_key
+from fluvial.query.fill import Method
 from fluvial.timestamps import parse_time
 
 # The values of clustering columns may be long; servers accept URLs of this length.
@@ -101,10 +104,17 @@ EXAMPLE = "2026-03-01T12:00:00Z"
 _END_EXAMPLE = "2026-03-01T13:00:00Z"
 _FROM = Field(alias="from", max_length=64, description="start of the time range (RFC 3339)", examples=[EXAMPLE])
 _TO = Field(max_length=64, description="end of the time range, exclusive (RFC 3339)", examples=[_END_EXAMPLE])
+ZONE = Field(
+    None,
+    max_length=64,
+    examples=["Europe/Berlin"],
+    description="time zone of the times in the response, and of those in the request that have no offset",
+)
 _CURSOR = Field(None, max_length=16_384, description="`next` of the previous response")
 _CONSISTENCY = Field(None, description="Cassandra's consistency level; default: the server's setting")
 
 _RFC_3339 = re.compile(r"\d{4}-\d\d-\d\d[Tt]\d\d:\d\d:\d\d(\.\d{1,9})?([Zz]|[+-]\d\d:\d\d)", re.ASCII)
+_LOCAL = re.compile(r"\d{4}-\d\d-\d\d([Tt]\d\d:\d\d(:\d\d(\.\d{1,9})?)?)?", re.ASCII)
 
 
 class Parameters(BaseModel):
@@ -130,7 +140,8 @@ class RowsParameters(Parameters):
         None,
         alias="from",
         max_length=64,
-        description="start of the time range (RFC 3339); only a table of latest events needs no range",
+        description="start of the time range (RFC 3339); only a table of latest events needs no range. With `zone`, and for "
+        "calendar tables, also a local date or time",
         examples=[EXAMPLE],
     )
     to: str | None = Field(None, max_length=64, description=_TO.description, examples=[_END_EXAMPLE])
@@ -140,6 +151,16 @@ class RowsParameters(Parameters):
     order: Literal["oldest", "newest"] = Field("oldest", description="which rows of each key come first")
     limit: int | None = Field(None, ge=1, le=2**31 - 1, description="maximum number of rows")
     cursor: str | None = _CURSOR
+    zone: str | None = ZONE
+    fill: Method | None = Field(
+        None, description="add a row for every window without one, and the column `filled`, which marks these"
+    )
+    max_age: str | None = Field(
+        None,
+        max_length=32,
+        examples=["10m"],
+        description="for previous and linear: gaps that are longer, counted from the start of the previous row, stay null",
+    )
     max_points: int = Field(2_000, ge=1, le=1_000_000, description="for :auto: maximum number of rows per key")
     consistency: Consistency | None = _CONSISTENCY
     format: Format | None = Field(
@@ -201,17 +222,23 @@ class RowsRequest:
     cursor: str | None
     max_points: int
     consistency: Consistency | None
+    zone: str | None = None
+    fill: Method | None = None
+    max_age: str | None = None
 
     @property
     def canonical(self) -> str:
         """The text that identifies the query in a cursor."""
         points = self.max_points if self.table.endswith(AUTO) else 0
         span = self.span and (iso(self.span.begin), iso(self.span.end))
-        return json.dumps([self.table, self.keys, span, self.columns, self.order, points])
+        filling = [self.fill, self.max_age] if self.fill else []
+        return json.dumps([self.table, self.keys, span, self.columns, self.order, points, *filling])
 
 
-def rows_request(parameters: RowsParameters, *, streams: bool, limits: Limits) -> RowsRequest:
-    """Validate the parameters of a request.
+def rows_request(
+    parameters: RowsParameters, *, streams: bool, limits: Limits, window: Window | None = None
+) -> RowsRequest:
+    """Validate the parameters of a request; ``window`` is that of its table.
 
     Raises:
         ApiError: a parameter is invalid. Whether it matches the table is checked later.
@@ -222,17 +249,30 @@ def rows_request(parameters: RowsParameters, *, streams: bool, limits: Limits) -
             "too-much", f"limit is {limit:,}; a response in this format has at most {limits.rows:,} rows", where="limit",
             hint="follow `next`, or use ndjson, csv or arrow, which are streamed",
         )  # fmt: skip
+    if parameters.max_age is not None and parameters.fill is None:
+        raise ApiError("bad-parameter", "max_age has no effect without fill", where="max_age", hint="add fill=previous")
+    zone = parameters.zone if parameters.zone is not None or not isinstance(window, Calendar) else window.zone
     return RowsRequest(
         parameters.table,
         keys(parameters.key, limits.keys),
-        _optional_span(parameters.from_, parameters.to),
+        _optional_span(parameters.from_, parameters.to, None if zone is None else _zone(zone)),
         _columns(parameters.columns),
         parameters.order,
         limit,
         parameters.cursor,
         parameters.max_points,
         parameters.consistency,
+        parameters.zone,
+        parameters.fill,
+        parameters.max_age,
     )
+
+
+def _zone(name: str) -> tzinfo:
+    try:
+        return load_zone(name)
+    except FluvialError as e:
+        raise ApiError("bad-parameter", e.message, where="zone", hint=e.hint) from None
 
 
 def missing_bound(name: str) -> ApiError:
@@ -240,21 +280,21 @@ def missing_bound(name: str) -> ApiError:
     return ApiError("bad-range", f"{name} is required", where=name, hint=f"give from and to, such as {EXAMPLE}")
 
 
-def _optional_span(begin: str | None, end: str | None) -> TimeRange | None:
+def _optional_span(begin: str | None, end: str | None, zone: tzinfo | None) -> TimeRange | None:
     if begin is None and end is None:
         return None
     if begin is None or end is None:
         raise missing_bound("from" if begin is None else "to")
-    return span(begin, end)
+    return span(begin, end, zone)
 
 
-def span(begin: str, end: str) -> TimeRange:
-    """Parse a half-open time range.
+def span(begin: str, end: str, zone: tzinfo | None = None) -> TimeRange:
+    """Parse a half-open time range. With a zone, times need no offset.
 
     Raises:
         ApiError: a time is invalid, or the range is empty.
     """
-    since, until = parse_rfc3339(begin, "from"), parse_rfc3339(end, "to")
+    since, until = parse_rfc3339(begin, "from", zone), parse_rfc3339(end, "to", zone)
     if since >= until:
         what = "are the same time" if since == until else "are in the wrong order"
         raise ApiError(
@@ -292,16 +332,16 @@ def _columns(text: str | None) -> tuple[str, ...]:
     return names
 
 
-def parse_rfc3339(text: str, where: str) -> datetime:
-    """Parse an RFC 3339 time with its offset, truncated to the millisecond.
+def parse_rfc3339(text: str, where: str, zone: tzinfo | None = None) -> datetime:
+    """Parse an RFC 3339 time with its offset, or a local date or time of a zone, truncated to the millisecond.
 
     Raises:
         ApiError: the text is invalid, or outside of the years 1 to 9998.
     """
-    if not _RFC_3339.fullmatch(text):
+    if not _RFC_3339.fullmatch(text) and not (zone and _LOCAL.fullmatch(text)):
         hint = f"use {EXAMPLE}; in a URL, the + of an offset is %2B" if " " in text else f"use {EXAMPLE}"
         raise ApiError("bad-range", f"{text[:64]!r} is not an RFC 3339 time", where=where, hint=hint)
     try:
-        return parse_time(text.upper(), datetime.now(UTC))
+        return parse_time(text.upper(), datetime.now(UTC), zone or UTC)
     except FluvialError as e:
         raise ApiError("bad-range", e.message[:200], where=where, hint=f"use {EXAMPLE}") from None

@@ -17,6 +17,7 @@ KINDS: Mapping[str, tuple[int, str]] = {
     "unknown-parameter": (400, "Unknown parameter"),
     "bad-range": (400, "Invalid time range"),
     "bad-key": (400, "Invalid key"),
+    "bad-sql": (400, "Invalid statement"),
     "too-much": (400, "Limit exceeded"),
     "bad-cursor": (400, "Invalid cursor"),
     "expired-cursor": (410, "Expired cursor"),
@@ -37,11 +38,21 @@ class ApiError(FluvialError):
     """A request that cannot be processed. ``kind`` is one of `KINDS`, ``where`` the parameter that is the cause, if any."""
 
     def __init__(
-        self, kind: str, message: str, *, where: str = "", hint: str = "", retry_after_seconds: float | None = None
+        self,
+        kind: str,
+        message: str,
+        *,
+        where: str = "",
+        hint: str = "",
+        retry_after_seconds: float | None = None,
+        estimate: int | None = None,
+        allowed_method: str = "GET",
     ) -> None:
         super().__init__(message, hint=hint)
         self.kind = kind
         self.where = where
+        self.estimate = estimate
+        self.allowed_method = allowed_method
         self.retry_after_seconds = retry_after_seconds
 
 
@@ -56,6 +67,9 @@ class Problem(BaseModel):
     detail: str = Field(description="description of this problem")
     where: str | None = Field(None, description="the parameter that is the cause")
     next: str | None = Field(None, description="the next step")
+    estimate: int | None = Field(
+        None, description="of a statement that would read too much: a `max_read` that allows it"
+    )
 
 
 def response(e: ApiError) -> JSONResponse:
@@ -64,12 +78,12 @@ def response(e: ApiError) -> JSONResponse:
     body: dict[str, Any] = {
         "type": f"urn:fluvial:problem:{e.kind}", "title": title, "status": status, "detail": e.message,
     }  # fmt: skip
-    body |= {name: text for name, text in (("where", e.where), ("next", e.hint)) if text}
+    body |= {name: text for name, text in (("where", e.where), ("next", e.hint), ("estimate", e.estimate)) if text}
     headers = {"Cache-Control": "no-store"}
     if e.retry_after_seconds is not None:
         headers["Retry-After"] = str(max(1, math.ceil(e.retry_after_seconds)))
     if status == HTTPStatus.UNAUTHORIZED:
         headers["WWW-Authenticate"] = "Bearer"
     if status == HTTPStatus.METHOD_NOT_ALLOWED:
-        headers["Allow"] = "GET"
+        headers["Allow"] = e.allowed_method
     return JSONResponse(body, status, headers, media_type=MEDIA_TYPE)

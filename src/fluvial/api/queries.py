@@ -28,8 +28,12 @@ from fluvial.api.parameters import AUTO, CursorSigner, RowsRequest, missing_boun
 from fluvial.api.problems import ApiError
 from fluvial.api.reader import ApiReader
 from fluvial.arrow import KeyTextError, arrow_type
+from fluvial.declare.windows import AlignedWindow, Window
+from fluvial.errors import FluvialError
 from fluvial.query import Page, Position, Query, QueryError, QueryTable, iso, plan
+from fluvial.query.fill import Fill, FillingReader, filled_table, parse_fill, seen_in_catalogue
 from fluvial.query.plan import NoAnswerError, QueryTooLargeError
+from fluvial.tabular import in_zone
 from fluvial.timestamps import datetime_from_ms, ms_from_datetime
 
 # Columns that are also read, to determine whether the response can still change.
@@ -54,20 +58,33 @@ class PlannedQuery:
     columns: tuple[str, ...]
     canonical: str
     consistency: str | None
+    fill: Fill | None = None
+    zone: str | None = None
 
     @property
     def schema(self) -> pa.Schema:
         """The Arrow schema of the response."""
         kinds = dict(self.table.columns)
-        return pa.schema([(name, arrow_type(kinds[name])) for name in self.columns])
+        schema = pa.schema([(name, arrow_type(kinds[name])) for name in self.columns])
+        return schema if self.zone is None else in_zone(schema.empty_table(), self.zone).schema
+
+    def rows_of(self, page: Page) -> pa.RecordBatch:
+        """Return the rows of a page as the response has them."""
+        return in_zone(page.batch.select(list(self.columns)), self.zone)
 
     def key_texts(self, number: int) -> tuple[str, ...]:
         """The parts of a key, as text."""
         return tuple(str(part) for part in self.query.keys[number])
 
 
-def plan_query(reader: ApiReader, request: RowsRequest, cursors: CursorSigner, access: ReadAccess) -> PlannedQuery:
-    """Find the table, validate the request against it, and plan the query.
+def plan_query(
+    reader: ApiReader,
+    request: RowsRequest,
+    cursors: CursorSigner,
+    access: ReadAccess,
+    windows: Mapping[str, Window] | None = None,
+) -> PlannedQuery:
+    """Find the table, validate the request against it, and plan the query. ``windows`` are those of the declared tables.
 
     Raises:
         ApiError: a table or column does not exist, a key does not match, access is denied, or the cursor is invalid.
@@ -76,6 +93,7 @@ def plan_query(reader: ApiReader, request: RowsRequest, cursors: CursorSigner, a
     table = _table(reader, request, None if place is None else place[0], access)
     if request.span is None and table.bucket is not None:
         raise missing_bound("from")
+    table, fill = _filled(table, request, (windows or {}).get(table.name))
     _check_columns(table, request)
     after = None if place is None else _position(place)
     names = [name for name, _ in table.key]
@@ -96,7 +114,18 @@ def plan_query(reader: ApiReader, request: RowsRequest, cursors: CursorSigner, a
         raise ApiError(kind, e.message[:300], hint=e.hint) from None
     for key in query.keys:
         access.check_series(key)
-    return PlannedQuery(table, query, columns, request.canonical, request.consistency)
+    return PlannedQuery(table, query, columns, request.canonical, request.consistency, fill, request.zone)
+
+
+def _filled(table: QueryTable, request: RowsRequest, window: Window | None) -> tuple[QueryTable, Fill | None]:
+    if request.fill is None:
+        return table, None
+    aligned = window if isinstance(window, AlignedWindow) else None
+    try:
+        return filled_table(table), parse_fill(table, aligned, request.fill, request.max_age)
+    except FluvialError as e:
+        where = "fill" if isinstance(e, QueryError) else "max_age"
+        raise ApiError("bad-parameter", e.message[:300], where=where, hint=e.hint) from None
 
 
 def batches(reader: ApiReader, planned: PlannedQuery) -> Iterator[pa.RecordBatch]:
@@ -105,18 +134,22 @@ def batches(reader: ApiReader, planned: PlannedQuery) -> Iterator[pa.RecordBatch
     Raises:
         ApiError: Cassandra does not respond.
     """
-    for page in pages(reader, planned.query, planned.consistency):
-        yield page.batch.select(list(planned.columns))
+    for page in pages(reader, planned.query, planned.consistency, planned.fill):
+        yield planned.rows_of(page)
 
 
-def pages(reader: ApiReader, query: Query, consistency: str | None) -> Iterator[Page]:
+def pages(reader: ApiReader, query: Query, consistency: str | None, fill: Fill | None = None) -> Iterator[Page]:
     """Yield the pages of a query; errors of the reader become an `ApiError`.
 
     Raises:
         ApiError: Cassandra does not respond.
     """
     try:
-        yield from reader.pages(query, consistency)
+        if fill is None:
+            yield from reader.pages(query, consistency)
+        else:
+            seen = seen_in_catalogue(lambda key: reader.series(query.table.name, key, None, 1, consistency))
+            yield from FillingReader(fill, lambda stored: reader.pages(stored, consistency), seen).pages(query)
     except QueryError as e:
         raise unavailable(e, query.table.name, consistency) from e
 
@@ -153,7 +186,7 @@ def next_cursor(
     if last is None or not query.limit or rows < query.limit:
         return None
     more = replace(query, columns=(query.table.time,), limit=1, after=last)
-    if next(iter(pages(reader, more, planned.consistency)), None) is None:
+    if next(iter(pages(reader, more, planned.consistency, planned.fill)), None) is None:
         return None
     return cursors.make(planned.canonical, _place(query.table.name, last))
 
@@ -296,7 +329,7 @@ def whole_body(
     Raises:
         ApiError: Cassandra does not respond.
     """
-    found = list(pages(reader, planned.query, planned.consistency))
+    found = list(pages(reader, planned.query, planned.consistency, planned.fill))
     rows = sum(p.batch.num_rows for p in found)
     cursor = next_cursor(reader, planned, rows, found[-1].last if found else None, cursors)
     text = _columns(planned, found, cursor) if form == "columns" else _rows(planned, found, cursor)
@@ -327,7 +360,7 @@ def _head(planned: PlannedQuery) -> str:
 
 
 def _rows(planned: PlannedQuery, found: list[Page], cursor: str | None) -> str:
-    rows = ",".join(join_texts(json_rows(p.batch.select(list(planned.columns))), ",") for p in found)
+    rows = ",".join(join_texts(json_rows(planned.rows_of(p)), ",") for p in found)
     return f'{{{_head(planned)},"columns":{dumps(list(planned.columns))},"rows":[{rows}],"next":{dumps(cursor)}}}'
 
 

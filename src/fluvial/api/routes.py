@@ -28,14 +28,11 @@ from fluvial.api.formats import (
     STREAMS,
     Format,
     accepts_gzip,
-    arrow,
-    csv,
     dumps,
+    encode_stream,
     json_cells,
     json_rows,
-    ndjson,
     negotiate,
-    spreadsheet_cells,
 )
 from fluvial.api.live import LiveEvent, parse_last_event_id, revoked_event
 from fluvial.api.openapi import LIVE, PROBLEMS, ROWS, AlertsAnswer, RowsAnswer, SeriesAnswer, TablesAnswer
@@ -168,7 +165,9 @@ async def query(
     """
     form = negotiate(parameters.format, request.headers.get("accept"))
     packed = accepts_gzip(request.headers.get("accept-encoding"))
-    wanted = rows_request(parameters, streams=form in STREAMS, limits=api.limits)
+    wanted = rows_request(
+        parameters, streams=form in STREAMS, limits=api.limits, window=api.windows.get(parameters.table)
+    )
     if form in STREAMS:
         return await _streamed_response(api, access, wanted, form, packed)
     async with api.entered():
@@ -183,7 +182,7 @@ async def query(
 
 def _whole_body(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> WholeBody:
     began = time.perf_counter()
-    planned = plan_query(api.reader, wanted, api.cursors, access)
+    planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
     body = whole_body(api.reader, planned, form, api.cursors, packed=packed)
     api.counts.query_seconds.labels(body.table).observe(time.perf_counter() - began)
     return body
@@ -206,22 +205,14 @@ async def _streamed_response(api: Api, access: ReadAccess, wanted: RowsRequest, 
 def _first_chunk(
     api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool
 ) -> tuple[bytes | None, ChunkReader]:
-    planned = plan_query(api.reader, wanted, api.cursors, access)
+    planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
     chunks = ChunkReader(_encoded(api, planned, form, packed), api.pool)
     return chunks.step(), chunks
 
 
 def _encoded(api: Api, planned: PlannedQuery, form: Format, packed: bool) -> Iterator[bytes]:
     rows = api.counted(planned.table.name, batches(api.reader, planned))
-    match form:
-        case "csv":
-            chunks = csv(rows, planned.schema)
-        case "spreadsheet":
-            chunks = csv(rows, planned.schema, spreadsheet_cells)
-        case "arrow":
-            chunks = arrow(rows, planned.schema)
-        case _:
-            chunks = ndjson(rows)
+    chunks = encode_stream(rows, planned.schema, form)
     return gzip_chunks(chunks) if packed else chunks
 
 

@@ -43,6 +43,7 @@ COMMAND_FILES = (
     "keys",
     "publish",
     "query",
+    "sql",
     "audit",
     "replay",
     "archive",
@@ -55,7 +56,7 @@ COMMAND_FILES = (
 SECTIONS: Mapping[str, tuple[str, ...]] = {
     "Run": ("run", "worker", "sink", "ticker", "copier"),
     "Ingest": ("gateway", "push", "feed", "import", "lookups", "infer", "simulate"),
-    "Query": ("query", "plot", "series", "tables", "api"),
+    "Query": ("query", "sql", "plot", "series", "tables", "api"),
     "Operate": (
         "init", "plan", "apply", "explain", "compile", "status", "doctor", "config", "keys", "alerts", "dead-letters",
         "ledger", "audit", "replay", "compare", "promote", "archive", "erase",
@@ -116,6 +117,7 @@ NEEDS: "dict[str, Needs]" = {
     "series": CASSANDRA,
     "simulate": EVENTS,
     "sink": ALL,
+    "sql": CASSANDRA,
     "status": NOTHING,
     "tables": CASSANDRA,
     "ticker": KAFKA,

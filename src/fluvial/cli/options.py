@@ -3,13 +3,13 @@
 import os
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from fluvial.errors import SettingsError
+from fluvial.errors import FluvialError, SettingsError
 from fluvial.paths import NotLocalError, local_path, object_url
 
 if TYPE_CHECKING:
@@ -18,7 +18,9 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
+    from fluvial.declare.windows import Window
     from fluvial.query import Query, QueryTable
+    from fluvial.settings import Settings
 
 
 def any_path(given: str | Path) -> Path:
@@ -153,6 +155,20 @@ ToOption = Annotated[str | None, typer.Option("--to", help="End of the time rang
 LatestOption = Annotated[
     int | None, typer.Option(min=1, help="The newest N rows per key, before --to if given. Replaces --from.")
 ]
+ZoneOption = Annotated[
+    str | None,
+    typer.Option(
+        help="Time zone of the results, and of dates and times without one: Europe/Berlin. [default: that of a calendar "
+        "table, otherwise UTC]"
+    ),
+]
+FillOption = Annotated[
+    Literal["null", "zero", "previous", "linear"] | None,
+    typer.Option(help="Add a row for every window without one, and the column filled."),
+]
+MaxAgeOption = Annotated[
+    str | None, typer.Option(help="With --fill previous or linear, leave longer gaps empty: 10m, 2h.")
+]
 ColumnsOption = Annotated[str | None, typer.Option(help="Only these columns, comma separated.")]
 ResolutionOption = Annotated[
     Literal["auto"] | None,
@@ -177,6 +193,9 @@ class QueryRequest:
     limit: int = 0
     resolution: str | None = None
     max_points: int = MAX_POINTS
+    zone: str | None = None
+    fill: str | None = None
+    max_age: str | None = None
 
     def __post_init__(self) -> None:
         """Reject contradictory options.
@@ -192,6 +211,10 @@ class QueryRequest:
             raise QueryError(
                 "--latest and --limit cannot be combined", hint=f"--latest {self.limit} is each key's limit"
             )
+        if self.latest is not None and self.fill:
+            raise QueryError("--fill cannot be combined with --latest", hint="use --from")
+        if self.max_age is not None and not self.fill:
+            raise QueryError("--max-age has no effect without --fill", hint="add --fill previous")
         if self.latest is not None and self.resolution:
             raise QueryError("--resolution cannot be combined with --latest", hint="specify the table, or use --from")
 
@@ -201,21 +224,51 @@ def names(text: str | None) -> tuple[str, ...]:
     return tuple(c.strip() for c in (text or "").split(",") if c.strip())
 
 
+def declared_windows(settings: "Settings", request: QueryRequest) -> "dict[str, Window]":
+    """Return the windows of the declared tables, if the request can depend on them: no shipped table has a calendar.
+
+    Raises:
+        FluvialError: gaps are to be filled, and the declarations cannot be loaded.
+    """
+    if not request.fill and (request.zone or not settings.worker.declarations):
+        return {}
+    from fluvial.stream_apps.loading import load_catalog
+
+    try:
+        return {pipeline.table.name: pipeline.window for pipeline in load_catalog(settings).pipelines}
+    except FluvialError as error:
+        if request.fill:
+            raise
+        typer.echo(f"Times are UTC, because the declarations cannot be loaded: {error.message}", err=True)
+        return {}
+
+
+def with_table_zone(request: QueryRequest, windows: "Mapping[str, Window]") -> QueryRequest:
+    """Return a request with the zone of its table's calendar, unless it has its own."""
+    return replace(request, zone=request.zone or getattr(windows.get(request.table), "zone", None))
+
+
 def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "datetime") -> "Query":
     """Return the query for a request.
 
     Raises:
         QueryError, KeyTextError, TimeFormatError: the table, a column or a key does not exist, or a value is malformed.
     """
-    from datetime import timedelta
+    from datetime import UTC, timedelta, tzinfo
 
     from fluvial.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
+    from fluvial.query.fill import filled_table
     from fluvial.query.plan import ALL_TIME
     from fluvial.timestamps import parse_time
 
+    zone: tzinfo = UTC
+    if request.zone is not None:
+        from fluvial.declare.calendars import load_zone
+
+        zone = load_zone(request.zone)
     # Early rows of the current window start before now; device clocks may be ahead.
-    until = parse_time(request.end, now) if request.end else now + timedelta(days=1 if request.latest else 0)
-    since = parse_time(request.start, now) if request.start else until - timedelta(milliseconds=1)
+    until = parse_time(request.end, now, zone) if request.end else now + timedelta(days=1 if request.latest else 0)
+    since = parse_time(request.start, now, zone) if request.start else until - timedelta(milliseconds=1)
     span = TimeRange(since, until)
     base, colon, resolution = request.table.partition(":")
     is_auto = request.resolution or (colon and resolution == "auto")
@@ -227,6 +280,8 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
         raise QueryError("a query needs a time range", hint=f"{example} --from -1h, or --latest 20")
     if shape is None:
         shape = _resolved(session, keyspace, base, span, request.max_points)
+    if request.fill:
+        shape = filled_table(shape)
     keys = [list(request.parts)] if request.parts or not request.keys else []
     keys += [list(parse_key(text)) for text in request.keys]
     selected = list(dict.fromkeys([shape.time, *request.columns])) if request.columns else []

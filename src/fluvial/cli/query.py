@@ -8,31 +8,37 @@ import typer
 from fluvial.cli.options import (
     MAX_POINTS,
     ColumnsOption,
+    FillOption,
     FromOption,
     KeyArgument,
     KeysOption,
     LatestOption,
+    MaxAgeOption,
     PointsOption,
     QueryRequest,
     ResolutionOption,
     TableArgument,
     ToOption,
+    ZoneOption,
     any_path,
+    declared_windows,
     names,
     plan_request,
     read_all,
     report_no_rows,
     warn_without_effect,
+    with_table_zone,
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Iterator, Mapping, Sequence
     from typing import Any
 
     import pyarrow as pa
 
+    from fluvial.declare.windows import Window
     from fluvial.query import Query, QueryTable
-    from fluvial.settings import CassandraSettings, Settings
+    from fluvial.settings import Settings
 
 Format = Literal["table", "csv", "spreadsheet", "json", "parquet", "arrow"]
 _BY_SUFFIX: "dict[str, Format]" = {
@@ -43,6 +49,15 @@ ROWS_OF_TEXT = 16
 MAX_SERIES = 50
 SERIES = 1_000
 
+FormatOption = Annotated[
+    Format | None,
+    typer.Option(
+        "--format",
+        help="spreadsheet is csv with escaped formulas; json is one object per line; parquet and arrow are binary. "
+        "[default: by the suffix of --output, otherwise table]",
+    ),
+]
+OutputOption = Annotated[Path | None, typer.Option("--output", "-o", parser=any_path, help="Write the data to a file.")]
 ListFormat = Literal["table", "csv", "spreadsheet", "json"]
 ListFormatOption = Annotated[
     ListFormat,
@@ -65,30 +80,24 @@ def query(
     start: FromOption = None,
     end: ToOption = None,
     latest: LatestOption = None,
-    fmt: Annotated[
-        Format | None,
-        typer.Option(
-            "--format",
-            help="spreadsheet is csv with escaped formulas; json is one object per line; parquet and arrow are binary. "
-            "[default: by the suffix of --output, otherwise table]",
-        ),
-    ] = None,
+    fmt: FormatOption = None,
     plot: Annotated[bool, typer.Option("--plot", help="Draw mean, min and max, or the column of --columns.")] = False,
     columns: ColumnsOption = None,
     limit: Annotated[int, typer.Option(min=0, help="Maximum number of rows; 0 is no limit.")] = 0,
     order: Annotated[Literal["newest", "oldest"], typer.Option(help="Order of the rows.")] = "newest",
     resolution: ResolutionOption = None,
     max_points: PointsOption = MAX_POINTS,
-    output: Annotated[
-        Path | None, typer.Option("--output", "-o", parser=any_path, help="Write the data to a file.")
-    ] = None,
+    output: OutputOption = None,
+    zone: ZoneOption = None,
+    fill: FillOption = None,
+    max_age: MaxAgeOption = None,
 ) -> None:
     """Print results by key and time.
 
     The range includes its start and excludes its end. A table of latest events, such as sensor_latest, needs none.
 
-    Data go to stdout, everything else to stderr. Times are UTC unless they contain a zone. csv, json, parquet and arrow
-    are written while rows are read, so their number is not limited by memory.
+    Data go to stdout, everything else to stderr. csv, json, parquet and arrow are written while rows are read, so their
+    number is not limited by memory. Their times are UTC unless --zone is given.
 
     Example: fluvial query sensor_minute sensor-0001 temperature --from -1h --plot
     """
@@ -107,10 +116,17 @@ def query(
         limit=limit,
         resolution=resolution,
         max_points=max_points,
+        zone=zone,
+        fill=fill,
+        max_age=max_age,
     )
-    form = fmt or _format_of(output)
-    _check_options(form, plot, output, sys.stdout.isatty())
-    found = _answer(cassandra, request, form, plot, output)
+    form = fmt or format_of(output)
+    check_output(form, output, sys.stdout.isatty())
+    if plot and form != "table" and output is None:
+        from fluvial.query import QueryError
+
+        raise QueryError("--plot and the data would both go to stdout", hint="write the data to a file with --output")
+    found = _answer(settings, request, form, plot, output)
     if cassandra.results_archive and start is not None:
         report_expired_rows(settings, found)
 
@@ -145,7 +161,7 @@ def _list_tables(fmt: Format | None, output: Path | None) -> None:
     tables(fmt or "table")
 
 
-def _format_of(output: Path | None) -> Format:
+def format_of(output: Path | None) -> Format:
     """Return the format for a file name."""
     if output is None:
         return "table"
@@ -158,38 +174,49 @@ def _format_of(output: Path | None) -> Format:
     return _BY_SUFFIX.get(suffix, "table")
 
 
-def _check_options(fmt: Format, plot: bool, output: Path | None, terminal: bool) -> None:
+def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
+    """Check that no binary format goes to a terminal.
+
+    Raises:
+        QueryError: it would.
+    """
     from fluvial.query import QueryError
     from fluvial.tabular import BINARY
 
     if fmt in BINARY and output is None and terminal:
         raise QueryError(f"{fmt} is binary", hint=f"write it to a file with --output, or pipe it: … --format {fmt} | …")
-    if plot and fmt != "table" and output is None:
-        raise QueryError("--plot and the data would both go to stdout", hint="write the data to a file with --output")
 
 
-def _answer(
-    cassandra: "CassandraSettings", request: QueryRequest, fmt: Format, plot: bool, output: Path | None
-) -> "Query":
+def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool, output: Path | None) -> "Query":
     import sys
     from datetime import UTC, datetime
 
+    import pyarrow as pa
+
     from fluvial.cassandra import connected
     from fluvial.cli.query import draw_in_terminal
-    from fluvial.tabular import atomic_file, readable_columns, write
+    from fluvial.query.reader import schema_of
+    from fluvial.tabular import atomic_file, in_zone, readable_columns, write
 
-    with connected(cassandra, "read") as session:
-        found = plan_request(session, cassandra.keyspace, request, datetime.now(UTC))
+    windows = declared_windows(settings, request)
+    # Programs read the other formats, and get UTC unless they ask for a zone.
+    shown_zone = with_table_zone(request, windows).zone if fmt == "table" else request.zone
+    request = with_table_zone(request, windows)
+    with connected(settings.cassandra, "read") as session:
+        found = plan_request(session, settings.cassandra.keyspace, request, datetime.now(UTC))
+        batches = _read_batches(session, found, request, windows.get(found.table.name))
         if fmt != "table" and not plot and not request.latest:
-            rows = _write_stream(session, found, fmt, output)
-            if rows == 0:
+            schema = in_zone(schema_of(found).empty_table(), shown_zone).schema
+            if write_stream((in_zone(batch, shown_zone) for batch in batches), schema, fmt, output) == 0:
                 report_no_rows(session, found, None)
             return found
-        data = read_all(session, found, request.latest)
+        schema = schema_of(found)
+        data = read_all(session, found, request.latest) if request.latest else pa.Table.from_batches(batches, schema)
         if len(data) == 0:
             report_no_rows(session, found, request.latest)
     constant = [name for name, _ in found.table.key] if len(found.keys) == 1 else []
     shown = readable_columns(data, constant) if fmt == "table" and not request.columns else data
+    shown = in_zone(shown, shown_zone)
     if output is not None:
         with atomic_file(output) as file:
             write(shown, fmt, file)
@@ -201,18 +228,32 @@ def _answer(
     return found
 
 
-def _write_stream(session: "Any", query: "Query", fmt: Format, output: Path | None) -> int:
+def _read_batches(
+    session: "Any", query: "Query", request: QueryRequest, window: "Window | None"
+) -> "Iterator[pa.RecordBatch]":
+    from fluvial.query import read_batches, read_pages, series
+
+    if not request.fill:
+        return read_batches(session, query)
+    from fluvial.declare.windows import AlignedWindow
+    from fluvial.query.fill import FillingReader, parse_fill, seen_in_catalogue
+
+    table = query.table
+    fill = parse_fill(table, window if isinstance(window, AlignedWindow) else None, request.fill, request.max_age)
+    seen = seen_in_catalogue(lambda key: series(session, table.keyspace, table=table.name, prefix=key, limit=1))
+    return (page.batch for page in FillingReader(fill, lambda stored: read_pages(session, stored), seen).pages(query))
+
+
+def write_stream(batches: "Iterator[pa.RecordBatch]", schema: "pa.Schema", fmt: Format, output: Path | None) -> int:
+    """Write rows to a file or to stdout as they arrive, in any format except ``table``; return their number."""
     import sys
 
-    from fluvial.query import read_batches
-    from fluvial.query.reader import schema_of
     from fluvial.tabular import atomic_file, write_batches
 
-    batches = read_batches(session, query)
     if output is None:
-        return write_batches(batches, schema_of(query), fmt, sys.stdout.buffer)
+        return write_batches(batches, schema, fmt, sys.stdout.buffer)
     with atomic_file(output) as file:
-        rows = write_batches(batches, schema_of(query), fmt, file)
+        rows = write_batches(batches, schema, fmt, file)
     typer.echo(f"{rows:,} rows written to {output}.", err=True)
     return rows
 
@@ -232,12 +273,18 @@ def plot(
         typer.Option("--output", "-o", parser=any_path, help="Image file: .png, .svg or .pdf. [default: the terminal]"),
     ] = None,
     title: Annotated[str | None, typer.Option(help="The chart's title. [default: table and key]")] = None,
+    zone: Annotated[
+        str | None,
+        typer.Option(
+            help="Time zone of dates and times without one. [default: that of a calendar table, otherwise UTC]"
+        ),
+    ] = None,
 ) -> None:
     """Draw results as a chart, in the terminal or as an image.
 
     The mean is a line, minimum to maximum a band, unless --columns selects another column. Several keys are drawn as
-    lines in one image, or as separate charts in the terminal. Early rows, whose window is still open, are dashed. Times
-    are UTC.
+    lines in one image, or as separate charts in the terminal. Early rows, whose window is still open, are dashed. The
+    time axis is in UTC.
 
     Example: fluvial plot sensor_minute s1 temperature --key s2,temperature --from -6h --output day.png
     """
@@ -250,8 +297,10 @@ def plot(
         *("plot", table, tuple(key or ()), tuple(keys or ()), start, end, latest, names(columns)),
         resolution=resolution,
         max_points=max_points,
+        zone=zone,
     )
-    cassandra = settings_for({}).cassandra
+    settings = settings_for({})
+    cassandra, request = settings.cassandra, with_table_zone(request, declared_windows(settings, request))
     with connected(cassandra, "read") as session:
         found = plan_request(session, cassandra.keyspace, _with_band(request), datetime.now(UTC))
         _check_series_count(len(found.keys))

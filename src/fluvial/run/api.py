@@ -21,6 +21,7 @@ from fluvial.api.formats import json_rows
 from fluvial.api.live import LiveHub, ResultTopics
 from fluvial.api.parameters import CursorSigner, Limits
 from fluvial.api.reader import CassandraReader, reading_settings
+from fluvial.api.statements import StatementRunner
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import close, connect
 from fluvial.declare.graph import Catalog
@@ -31,6 +32,7 @@ from fluvial.monitoring.pipeline import PipelineObserver, pipeline_metrics
 from fluvial.query.cells import load
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.settings import ApiSettings, Settings
+from fluvial.sql import Database
 from fluvial.web.access_log import access_log, observed_logins
 from fluvial.web.http_server import HttpServer
 from fluvial.web.keys import ANONYMOUS_READER, KeyFile
@@ -64,6 +66,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
     session = await asyncio.to_thread(connect, settings.cassandra, "read")
     pipeline_view = CachedPipelineView(PipelineObserver(settings, catalog))
     pool = ThreadPoolExecutor(api_settings.threads, "api")
+    statements = StatementRunner(Database(session, settings, catalog))
     try:
         with Registry(settings.registry) as registry:
             live = LiveHub(
@@ -75,6 +78,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                 api_settings, reader, pool, live=live, pipeline=pipeline_view, rules=lambda: reader.alert_rules(catalog),
                 by_id=series_by_id(catalog, settings.gateway.pseudonyms),
             )  # fmt: skip
+            api.sql, api.windows = statements, {p.table.name: p.window for p in catalog.pipelines}
             heartbeat = Heartbeat()
             api.counts.registry.register(
                 ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _pipeline_metrics(pipeline_view))
@@ -90,6 +94,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             finally:
                 beating.cancel()
     finally:
+        statements.close()
         pool.shutdown(cancel_futures=True)
         pipeline_view.close()
         close(session)

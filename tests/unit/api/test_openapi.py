@@ -36,13 +36,21 @@ async def test_document_is_valid_openapi_3_1() -> None:
 
 async def test_all_routes_and_problems_are_documented() -> None:
     found = await document()
-    assert set(found["paths"]) == {"/v1/tables", "/v1/series", "/v1/query", "/v1/live", "/v1/pipeline", "/v1/alerts"}
-    for path in found["paths"].values():
-        assert {"200", "400", "401", "403", "429", "503"} <= set(path["get"]["responses"])
-        assert "422" not in path["get"]["responses"]
-        assert path["get"]["summary"]
-        assert "security" not in path["get"]
-        for status, answer in path["get"]["responses"].items():
+    assert set(found["paths"]) == {
+        "/v1/tables",
+        "/v1/series",
+        "/v1/query",
+        "/v1/sql",
+        "/v1/live",
+        "/v1/pipeline",
+        "/v1/alerts",
+    }
+    for operation in (operation for path in found["paths"].values() for operation in path.values()):
+        assert {"200", "400", "401", "403", "429", "503"} <= set(operation["responses"])
+        assert "422" not in operation["responses"]
+        assert operation["summary"]
+        assert "security" not in operation
+        for status, answer in operation["responses"].items():
             if status >= "400":
                 assert list(answer["content"]) == ["application/problem+json"]
     query = found["paths"]["/v1/query"]["get"]
@@ -55,7 +63,7 @@ async def test_all_routes_and_problems_are_documented() -> None:
 async def test_authentication_is_documented() -> None:
     async with served(FakeReader(), grants=lambda key: None) as http:
         found = (await http.get("/v1/openapi.json")).json()
-    assert all(path["get"]["security"] == [{"HTTPBearer": []}] for path in found["paths"].values())
+    assert all(o["security"] == [{"HTTPBearer": []}] for path in found["paths"].values() for o in path.values())
     assert found["components"]["securitySchemes"]["HTTPBearer"]["scheme"] == "bearer"
 
 

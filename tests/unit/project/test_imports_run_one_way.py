@@ -17,6 +17,7 @@ LAYERS = (
     {"change"},
     {"monitoring"},
     {"api", "audit", "erasure"},
+    {"sql"},
     {"alerts", "dead_letters", "replay"},
     {"archive", "lookups", "provision", "stores"},
     {"oracle", "producers", "sinks", "stream_apps"},

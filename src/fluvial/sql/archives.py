@@ -1,0 +1,185 @@
+"""Archived results and events in SQL. The statistics of row groups decide which are read; DuckDB opens no file itself."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.archive.storage import ArchiveError, ArchiveFile
+from fluvial.arrow import UTC_MS
+from fluvial.declare.row_schemas import field_kind, field_type
+from fluvial.declare.topics import Topic
+from fluvial.sql.conditions import Alternative
+from fluvial.sql.demands import Demand
+from fluvial.sql.results import ResultTable
+from fluvial.sql.series import has_prefix
+from fluvial.sql.sources import BATCH_ROWS, Advance, Permissions, Scan, Source
+
+# The estimate is based on at most so many files.
+SAMPLED_FILES = 16
+_ERROR = "decode_error"
+_VERSION = ("final", "generation", "source_offset")
+_TYPES = {"text": pa.string(), "integer": pa.int64(), "number": pa.float64(), "boolean": pa.bool_()}
+_LOGICAL_TYPES = {"timestamp-millis": UTC_MS, "timestamp-micros": pa.timestamp("us", "UTC"), "date": pa.date32()}
+
+
+@dataclass(frozen=True, slots=True)
+class ArchivedTopic:
+    """The files of a topic at a path or URL. ``content`` is what they must contain, ``command`` what writes such files."""
+
+    location: str
+    topic: str
+    content: str
+    command: str
+
+
+class ArchivedResults(Source):
+    """The newest version of each archived row of a pipeline, unless it is a deletion."""
+
+    def __init__(self, location: str, topic: str, stored: ResultTable) -> None:
+        command = f"fluvial archive --results {stored.table.name}"
+        self._archive = ArchivedTopic(location, topic, "results", command)
+        self.schema = stored.schema
+        # All versions of a row have the same key and time, so conditions on these keep all of them or none.
+        self.key, self.time, self.zone = stored.key, stored.time, stored.zone
+        self._identity = (*stored.key, *stored.table.then, stored.table.time)
+        identity = ", ".join(f'"{name}"' for name in self._identity)
+        self.view = (
+            f"SELECT * FROM {{rows}} QUALIFY final AND 1 = row_number() OVER "  # noqa: S608 (declared names)
+            f"(PARTITION BY {identity} ORDER BY generation DESC, source_offset DESC, final NULLS FIRST)"
+        )
+
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+        """List the files."""
+        columns = demand.columns | {*self._identity, *_VERSION}
+        return _ArchiveScan(self._archive, self, Demand(columns, demand.condition), permissions.prefix)
+
+
+class ArchivedEvents(Source):
+    """The decoded events of a topic as the log had them, including duplicates, with their place in it."""
+
+    def __init__(self, location: str, name: str, topic: Topic, avro: Mapping[str, Any]) -> None:
+        from fluvial.archive.events import column_name  # loads the decoder
+
+        self._archive = ArchivedTopic(location, name, "events", f"fluvial archive {name} --to {location} --decoded")
+        types = {column_name(f["name"]): _event_type(field_type(avro, f["name"], name)) for f in avro["fields"]}
+        place = {"partition": pa.int32(), "offset": pa.int64(), "timestamp": UTC_MS}
+        self.schema = pa.schema({name: kind for name, kind in types.items() if kind is not None} | place)
+        self.key = (column_name(topic.key),) if topic.key else ()
+        time = column_name(topic.event_time)
+        self.time = time if types.get(time) in (UTC_MS, _LOGICAL_TYPES["timestamp-micros"]) else None
+
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+        """List the files."""
+        columns = demand.columns | {*self.key, *filter(None, [self.time])}
+        return _ArchiveScan(self._archive, self, Demand(columns, demand.condition), permissions.prefix)
+
+
+def _event_type(avro: Any) -> pa.DataType | None:
+    """Return the type of a field in SQL; None if archives have no column of a fixed type for it."""
+    kind = field_kind(avro)
+    base = avro["type"] if isinstance(avro, Mapping) else avro
+    if kind == "time":
+        return _LOGICAL_TYPES.get(avro["logicalType"], pa.int64())
+    if kind == "list":
+        item = field_kind(avro["items"])
+        return None if item not in _TYPES else pa.list_(pa.string() if item == "text" else pa.float64())
+    return pa.binary() if kind == "text" and base in ("bytes", "fixed") else _TYPES.get(kind)
+
+
+class _ArchiveScan(Scan):
+    def __init__(self, archive: ArchivedTopic, source: Source, demand: Demand, prefix: str) -> None:
+        from fluvial.archive.locations import storage_at
+        from fluvial.archive.reader import archived_files
+
+        self._archive = archive
+        self._source = source
+        self._schema = pa.schema([field for field in source.schema if field.name in demand.columns])
+        self._condition = demand.condition
+        self._prefix = prefix
+        storage = storage_at(archive.location)
+        self._files = [
+            (partition, file)
+            for partition in storage.partitions(archive.topic)
+            for file in archived_files(storage, archive.topic, partition)
+        ]
+        if not self._files:
+            raise ArchiveError(f"{archive.location} has no archive of {archive.topic}", hint=archive.command)
+        self.most_rows = sum(file.next - file.first for _, file in self._files)
+
+    def estimate_rows(self) -> float:
+        numbers = np.random.default_rng(0).permutation(len(self._files))[:SAMPLED_FILES]
+        sample = [self._files[number] for number in numbers]
+        rows = 0
+        for partition, file in sample:
+            with self._open(partition, file) as parquet:
+                rows += sum(parquet.metadata.row_group(group).num_rows for group in self._row_groups(parquet))
+        return rows * len(self._files) / len(sample)
+
+    def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        from fluvial.archive.reader import damaged_file
+
+        for partition, file in self._files:
+            with self._open(partition, file) as parquet:
+                stored = [name for name in (*self._schema.names, _ERROR) if name in parquet.schema_arrow.names]
+                groups = self._row_groups(parquet)
+                try:
+                    for batch in parquet.iter_batches(BATCH_ROWS, groups, stored) if groups else ():
+                        advance(0)
+                        yield self._selected(batch.filter(pc.is_null(batch[_ERROR])), partition)
+                except (pa.ArrowException, OSError) as error:
+                    raise damaged_file(file, error) from None
+            advance(1 / len(self._files))
+
+    def _open(self, partition: int, file: ArchiveFile) -> Any:
+        from fluvial.archive.reader import open_file
+
+        parquet, footer = open_file(file, self._archive.topic, partition)
+        if footer.content != self._archive.content:
+            parquet.close()
+            raise ArchiveError(
+                f"{file.location} contains {footer.content}, not decoded {self._archive.content}",
+                hint=f"SQL reads the files of `{self._archive.command}`",
+            )
+        return parquet
+
+    def _row_groups(self, parquet: Any) -> list[int]:
+        groups = map(parquet.metadata.row_group, range(parquet.metadata.num_row_groups))
+        return [number for number, group in enumerate(groups) if self._may_match(group, parquet.schema_arrow)]
+
+    def _may_match(self, group: Any, schema: pa.Schema) -> bool:
+        bounds = {}
+        for column in map(group.column, range(group.num_columns)):
+            name, statistics = column.path_in_schema, column.statistics
+            if statistics is None or not statistics.has_min_max:
+                continue
+            if name == self._source.time:
+                per_ms = 1_000 if schema.field(name).type.unit == "us" else 1
+                bounds[name] = statistics.min_raw // per_ms, statistics.max_raw // per_ms
+            elif name in self._source.key and schema.field(name).type == self._schema.field(name).type:
+                bounds[name] = statistics.min, statistics.max
+        return any(_overlaps(alternative, bounds, self._source.time) for alternative in self._condition)
+
+    def _selected(self, batch: pa.RecordBatch, partition: int) -> pa.RecordBatch:
+        """Return the rows in the table's types that the caller may read. Older files lack new columns."""
+        columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+        columns.setdefault("partition", pa.repeat(partition, len(batch)))
+        arrays = [columns.get(field.name, pa.nulls(len(batch))).cast(field.type) for field in self._schema]
+        rows = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
+        if self._prefix:
+            rows = rows.filter(has_prefix(rows[self._source.key[0]], self._prefix))
+        return rows
+
+
+def _overlaps(alternative: Alternative, bounds: Mapping[str, Sequence[Any]], time: str | None) -> bool:
+    """Return whether rows with these least and greatest values can pass."""
+    for name, (least, greatest) in bounds.items():
+        if name == time:
+            if greatest < alternative.begin or least >= alternative.end:
+                return False
+        elif (values := alternative.values_of(name)) is not None and not any(least <= v <= greatest for v in values):
+            return False
+    return True

@@ -1,0 +1,151 @@
+"""Check that a statement only reads, and find its tables.
+
+The syntax tree is DuckDB's own, so that what is checked is what runs. This is the first of three guards, and the one with
+useful messages: `fluvial.sql.demands` checks the plan, and the sandbox has no access to anything.
+"""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from fluvial.sql.errors import StatementError
+
+MAX_LENGTH = 200_000
+FILL_GAPS = "fill_gaps"
+TABLE_FUNCTIONS = frozenset({"range", "generate_series", "unnest", "json_each", "json_tree", "pg_timezone_names"})
+_REFUSED_FUNCTIONS = frozenset(
+    {"current_setting", "getvariable", "write_log", "sleep_ms", "pg_sleep", "json_serialize_plan", "get_block_size"}
+)
+_READING_NODES = frozenset({"SELECT_NODE", "SET_OPERATION_NODE", "RECURSIVE_CTE_NODE", "CTE_NODE"})
+_FILL_EXAMPLE = "fill_gaps('sensor_minute', 'previous', max_age := '10m')"
+
+Node = Mapping[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class FilledTable:
+    """The arguments of a call of ``fill_gaps``."""
+
+    table: str
+    method: str
+    max_age: str = ""
+
+    @property
+    def name(self) -> str:
+        """The name of the table that the call reads."""
+        return f"{self.table} {self.method} {self.max_age}".lower()
+
+
+@dataclass(frozen=True, slots=True)
+class References:
+    """What a statement names, in lower case.
+
+    Attributes:
+        tables: the names in its FROM clauses.
+        own_tables: those that it defines by WITH.
+        filled: its calls of ``fill_gaps``.
+        lists_tables: whether it uses SHOW TABLES or ``information_schema``.
+    """
+
+    tables: frozenset[str]
+    own_tables: frozenset[str]
+    filled: frozenset[FilledTable]
+    lists_tables: bool
+
+
+def check_text(statement: str) -> None:
+    """Check what DuckDB's parser cannot.
+
+    Raises:
+        StatementError: the text is too long, or is not valid Unicode without NUL.
+    """
+    if len(statement) > MAX_LENGTH:
+        raise StatementError(
+            f"the statement has {len(statement):,} characters; the limit is {MAX_LENGTH:,}", hint="shorten it"
+        )
+    if "\0" in statement or statement.encode(errors="ignore").decode() != statement:
+        raise StatementError("the statement contains a NUL or is not valid UTF-8", hint="remove the character")
+
+
+def find_references(statement: str, parsed: Node) -> References:
+    """Return what a statement names; ``parsed`` is the result of DuckDB's ``json_serialize_sql``.
+
+    Raises:
+        StatementError: it is invalid, is not exactly one statement, or does more than read tables.
+    """
+    if parsed["error"]:
+        raise _not_reading() if parsed["error_type"] == "not implemented" else located_error(statement, parsed)
+    if len(parsed["statements"]) != 1:
+        raise StatementError(f"{len(parsed['statements'])} statements were given", hint="send one SELECT at a time")
+    tables, own_tables, filled, lists_tables = set(), set(), set(), False
+    for node in walk(parsed["statements"]):
+        kind = node.get("type")
+        if "cte_map" in node:
+            if kind not in _READING_NODES:
+                raise _not_reading()
+            own_tables |= {entry["key"].lower() for entry in node["cte_map"]["map"]}
+        elif kind == "BASE_TABLE":
+            *qualifiers, name = (part.lower() for part in node["qualified_name"]["path"])
+            if qualifiers == ["information_schema"]:
+                lists_tables = True
+            elif qualifiers:
+                raise StatementError(f"there is no schema {'.'.join(qualifiers)}", hint=f"write only {name}")
+            else:
+                tables.add(name)
+        elif kind == "SHOW_REF" and "query" not in node:
+            if node.get("table_name", "").strip('"').lower() not in ("tables", "__show_tables_expanded"):
+                raise StatementError("SHOW only lists tables", hint="use SHOW TABLES, or DESCRIBE and a table")
+            lists_tables = True
+        elif kind == "TABLE_FUNCTION":
+            name = node["function"].get("function_name", "").lower()
+            if name == FILL_GAPS:
+                filled.add(_filled_table(node["function"]["arguments"]))
+            elif name not in TABLE_FUNCTIONS:
+                raise refused_function(name)
+        elif kind == "FUNCTION" and node["function_name"].lower() in _REFUSED_FUNCTIONS:
+            raise refused_function(node["function_name"])
+    return References(frozenset(tables), frozenset(own_tables), frozenset(filled), lists_tables)
+
+
+def walk(tree: Any) -> Iterator[Node]:
+    """Yield all objects in a JSON value."""
+    pending = [tree]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict):
+            yield value
+            value = value.values()
+        pending += [child for child in value if isinstance(child, dict | list)]
+
+
+def located_error(statement: str, error: Node) -> StatementError:
+    """Return an error of DuckDB's parser or binder, with its place in the statement."""
+    message = error["error_message"][:1_000]
+    if str(error.get("position", "")).isdigit():
+        before = statement.encode()[: int(error["position"])].decode(errors="ignore").split("\n")
+        message = f"line {len(before)}, column {len(before[-1]) + 1}: {message}"
+    return StatementError(message, hint="correct the statement; SHOW TABLES and DESCRIBE list tables and columns")
+
+
+def refused_function(name: str) -> StatementError:
+    """Return the error of a function that reaches beyond the tables."""
+    return StatementError(
+        f"the function {name[:100]} is not allowed: statements have no access to files, network, extensions or settings",
+        hint=f"read tables, or use {', '.join(sorted({*TABLE_FUNCTIONS, FILL_GAPS}))}",
+    )
+
+
+def _not_reading() -> StatementError:
+    return StatementError(
+        "statements can only read", hint="send one SELECT, SHOW TABLES or DESCRIBE; a PIVOT needs its values in IN (…)"
+    )
+
+
+def _filled_table(arguments: list[Node]) -> FilledTable:
+    literals = [argument["expression"].get("literal", {}) for argument in arguments]
+    names = [argument.get("name", "").lower() for argument in arguments]
+    if names not in (["", ""], ["", "", ""], ["", "", "max_age"]) or any(x.get("kind") != "STRING" for x in literals):
+        raise StatementError(
+            "fill_gaps takes a table, a method and optionally max_age, all in single quotes", hint=_FILL_EXAMPLE
+        )
+    return FilledTable(*(literal["text"] for literal in literals))

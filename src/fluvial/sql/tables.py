@@ -1,0 +1,57 @@
+"""The tables of SQL: those in Cassandra, ``series``, the lookups, and the archives that the settings name."""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, partial
+
+from fluvial.declare.graph import Catalog
+from fluvial.declare.lookups import Lookup
+from fluvial.settings import Settings
+from fluvial.sql.archives import ArchivedEvents, ArchivedResults
+from fluvial.sql.results import ResultTable
+from fluvial.sql.series import SeriesList
+from fluvial.sql.sources import Source, WholeTable
+from fluvial.sql.store import Store
+
+SERIES = "series"
+
+
+@dataclass(frozen=True, slots=True)
+class SqlTable:
+    """A table, and the name under which an API key must include it; None if all may read their part of it."""
+
+    source: Callable[[], Source]
+    permission: str | None
+
+
+def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
+    """Return all tables by their names, which are in lower case.
+
+    Raises:
+        QueryError: the keyspace does not exist.
+    """
+    stored = store.tables()
+    pipelines = {pipeline.table.name: pipeline for pipeline in catalog.pipelines}
+    tables = {SERIES: SqlTable(partial(SeriesList, store, stored), None)}
+    for table in stored:
+        pipeline = pipelines.get(table.name)
+        result = cache(partial(ResultTable, store, table, pipeline.window if pipeline else None))
+        tables[table.name.lower()] = SqlTable(result, table.name)
+        if (location := settings.cassandra.results_archive) and pipeline and table.bucket is not None:
+            archived = partial(ArchivedResults, location, pipeline.result_topic, result())
+            tables.setdefault(f"archived_{table.name.lower()}", SqlTable(archived, table.name))
+    for name, lookup in catalog.lookups.items():
+        tables.setdefault(name.lower(), SqlTable(partial(_lookup_table, settings, catalog, lookup), name))
+    if location := settings.sql.events_archive:
+        for full_name, topic in catalog.event_topics.items():
+            name = "events_" + re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
+            events = partial(ArchivedEvents, location, full_name, topic, catalog.schema_of(full_name))
+            tables.setdefault(name, SqlTable(events, name))
+    return tables
+
+
+def _lookup_table(settings: Settings, catalog: Catalog, lookup: Lookup) -> Source:
+    from fluvial.lookups.versions import read_versions, versions_schema  # loads the clients of Kafka and the registry
+
+    return WholeTable(versions_schema(lookup), partial(read_versions, settings, catalog, lookup.name))
