@@ -62,7 +62,7 @@ def test_followers_cannot_reach_the_leader(brokers: tuple[LocalCluster, dict[str
                 outcome, kafka, topic, journal, alone_after=round(alone - started, 1), acknowledged_alone=acknowledged[n],
                 longest_gap=round(journal.longest_gap(started, restored), 1),
             )  # fmt: skip
-            outcome.violations = found.violations(once=not journal.refused)
+            outcome.violations = found.violations()
             if n == "2" and acknowledged[n]:
                 outcome.violations.append(f"I1: {acknowledged[n]} records were acknowledged by one broker of three")
             outcome.require_invariants()

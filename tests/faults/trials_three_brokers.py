@@ -14,7 +14,7 @@ import pytest
 from fluvial.cluster import LocalCluster
 from fluvial.settings import KafkaSettings
 from support.trials.report import SEED, Outcome
-from support.trials.requests import Writer, compare_log
+from support.trials.requests import LeaderOnlyWriter, Writer, compare_log
 from support.trials.servers import (
     COMPILER,
     Quorum,
@@ -53,13 +53,9 @@ def rng() -> random.Random:
 
 
 def finish(outcome: Outcome, kafka: KafkaSettings, topic: str, writer: Writer, **seen: object) -> None:
-    """Compare the acknowledged records with the log, and fail the test if an invariant was violated.
-
-    After a record times out, librdkafka takes a new producer epoch and resends the records in flight. Those that the remaining
-    leader had already written are then duplicates. Tables count them once, by the events' identities.
-    """
+    """Compare the acknowledged records with the log, and fail the test if an invariant was violated."""
     found = compare_log(outcome, kafka, topic, writer.journal, **seen)
-    outcome.violations += found.violations(once=not writer.journal.refused)
+    outcome.violations += found.violations()
     outcome.require_invariants()
 
 
@@ -166,7 +162,7 @@ def test_leader_is_killed_before_replication(brokers: LocalCluster, kafka: Kafka
         8, f"SIGSTOP the followers, SIGKILL the leader, acks={acks}", faults=["pause kafka-2, kafka-3", "kill kafka-1"]
     )
     with placed_topic(kafka, [[1, 2, 3]]) as topic:
-        with Writer(kafka, topic, acks=acks) as writer:
+        with (Writer if acks == "all" else LeaderOnlyWriter)(kafka, topic) as writer:
             time.sleep(2)
             for follower in ("kafka-2", "kafka-3"):
                 brokers.pause(follower)

@@ -1,12 +1,13 @@
 """Send numbered requests to Kafka and Cassandra at a constant rate, and record when each is acknowledged or refused."""
 
+import asyncio
 import itertools
 import threading
 import time
 import uuid
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, Self
 
@@ -21,6 +22,7 @@ from fluvial.cluster.servers.cassandra import NODE_HOSTS
 from fluvial.errors import FluvialError
 from fluvial.settings import CassandraSettings, Consistency, KafkaSettings
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.trials.checks import read_topic
 from support.trials.report import Outcome
 from support.trials.servers import whole
@@ -117,46 +119,70 @@ class NumberedRequests:
 
 
 class Writer(NumberedRequests):
-    """Produces records to each partition in turn. A record without an acknowledgement after ``give_up_seconds`` is refused."""
+    """Publishes records to each partition in turn. A record without an acknowledgement after ``give_up_seconds`` is refused."""
 
     def __init__(
-        self, kafka: KafkaSettings, topic: str, partitions: int = 1, *, acks: str = "all", rate: float = 500.0,
+        self,
+        kafka: KafkaSettings,
+        topic: str,
+        partitions: int = 1,
+        *,
+        rate: float = 500.0,
         give_up_seconds: float = 120.0,
-    ) -> None:  # fmt: skip
+    ) -> None:
         super().__init__(rate)
         self._topic, self._partitions = topic, partitions
-        self._producer = Producer(
-            librdkafka_config(kafka)
-            | {
-                "acks": acks,
-                "enable.idempotence": acks == "all",
-                "message.timeout.ms": int(give_up_seconds * 1000),
-                "linger.ms": 2,
-                "socket.timeout.ms": 10_000,  # as fluvial's publisher
-                "reconnect.backoff.max.ms": 1000,
-                "log_level": 0,
-            }
-        )
+        self._loop = asyncio.new_event_loop()
+        self._publisher = Publisher(kafka, timeout_seconds=give_up_seconds)
+        self._loop.run_until_complete(self._publisher.__aenter__())
 
     def send(self, number: int) -> None:
-        """Produce a record; after a fatal error, a producer accepts none."""
+        """Publish a record; after a fatal error, a publisher accepts none."""
+
+        def settled(outcome: asyncio.Future[None]) -> None:
+            error = outcome.exception()
+            self.refuse(number, error) if isinstance(error, Exception) else self.acknowledge(number)
+
+        record = ProducerRecord(None, b"%d" % number, partition=number % self._partitions)
+        delivery = self._loop.run_until_complete(self._publisher.publish_records(self._topic, [record]))
+        delivery.awaited = True
+        delivery.future.add_done_callback(settled)
+
+    def pause(self) -> None:
+        """Let the publisher work."""
+        self._loop.run_until_complete(asyncio.sleep(0.005))
+
+    def finish(self) -> None:
+        """Wait until every record is acknowledged or refused."""
+        self._loop.run_until_complete(self._publisher.__aexit__(None, None, None))
+        self._loop.run_until_complete(self._loop.shutdown_default_executor())
+        self._loop.close()
+
+
+class LeaderOnlyWriter(NumberedRequests):
+    """Produces records to one partition with acks=1, which fluvial never does."""
+
+    def __init__(self, kafka: KafkaSettings, topic: str) -> None:
+        super().__init__(rate=500.0)
+        self._topic = topic
+        options = {"acks": "1", "linger.ms": 2, "socket.timeout.ms": 10_000, "reconnect.backoff.max.ms": 1000}
+        self._producer = Producer(librdkafka_config(kafka) | options | {"log_level": 0})
+
+    def send(self, number: int) -> None:
+        """Produce a record."""
 
         def delivered(error: KafkaError | None, _: Message) -> None:
             self.acknowledge(number) if error is None else self.refuse(number, error)
 
-        self._producer.produce(self._topic, b"%d" % number, partition=number % self._partitions, on_delivery=delivered)
+        self._producer.produce(self._topic, b"%d" % number, partition=0, on_delivery=delivered)
 
     def pause(self) -> None:
         """Handle delivery reports."""
-        with suppress(KafkaException):  # a fatal error, after which `send` fails
-            self._producer.poll(0.002)
+        self._producer.poll(0.002)
 
     def finish(self) -> None:
         """Wait until every record is acknowledged or refused."""
-        with suppress(KafkaException):
-            self._producer.flush(180)
-        self._producer.purge()  # after a fatal error, a producer keeps records that it will not send
-        self._producer.flush(10)
+        self._producer.flush(180)
 
 
 @dataclass(frozen=True)
@@ -167,14 +193,13 @@ class Comparison:
     repeated: int
     out_of_order: int
 
-    def violations(self, *, once: bool) -> list[str]:
-        """Return violations of what acks=all guarantees.
-
-        ``once`` also checks for repeated and reordered records. Only a producer that gives up no record can exclude these.
-        """
-        counts = {"I1: acknowledged but not in the log": self.missing}
-        if once:
-            counts |= {"I1: in the log twice": self.repeated, "I5: out of order": self.out_of_order}
+    def violations(self) -> list[str]:
+        """Return violations of what acks=all and idempotence guarantee."""
+        counts = {
+            "I1: acknowledged but not in the log": self.missing,
+            "I1: in the log twice": self.repeated,
+            "I5: out of order": self.out_of_order,
+        }
         return [f"{what}: {n} records" for what, n in counts.items() if n]
 
 
