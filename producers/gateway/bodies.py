@@ -42,6 +42,8 @@ MAX_GZIP_MEMBERS = 10_000
 SMALL_BODY_BYTES = 64 << 10
 # The approximate size of a small parsed object, and what a usual body needs for each of its bytes.
 OBJECT_BYTES, USUAL_EXPANSION = 160, 8
+# numpy counts so many different bytes faster than one `translate`.
+FEW_BYTES = 4
 JSON_OBJECTS, CBOR_OBJECTS, LINE_PROTOCOL_OBJECTS = b"[{", bytes(range(0x80, 0xC0)), b"="
 # Tags that cbor2 decodes but SenML (RFC 8428, section 6) does not use; some expand a few bytes to large objects. Tag 4
 # (decimal fraction) is allowed.
@@ -74,9 +76,16 @@ async def reserve_parsed(body: bytes, objects: bytes, grow: ReserveMore) -> None
     ``objects`` are the bytes that an object of this format can begin with.
     """
     if len(body) > SMALL_BODY_BYTES:
-        remove_objects = partial(body.translate, None, objects)
-        rest = await asyncio.to_thread(remove_objects) if len(body) > MEDIUM_BATCH_BYTES else remove_objects()
-        grow(max(0, OBJECT_BYTES * (len(body) - len(rest)) - USUAL_EXPANSION * len(body)))
+        count_objects = partial(_count_bytes, body, objects)
+        count = await asyncio.to_thread(count_objects) if len(body) > MEDIUM_BATCH_BYTES else count_objects()
+        grow(max(0, OBJECT_BYTES * count - USUAL_EXPANSION * len(body)))
+
+
+def _count_bytes(body: bytes, alphabet: bytes) -> int:
+    if len(alphabet) > FEW_BYTES:
+        return len(body) - len(body.translate(None, alphabet))
+    data = np.frombuffer(body, np.uint8)
+    return sum(int(np.count_nonzero(data == byte)) for byte in alphabet)
 
 
 def decompress_body(body: bytes, encoding: str, limit: int) -> bytes:
