@@ -245,9 +245,8 @@ class Sink:
         """Write consecutive batches of one partition, and acknowledge them."""
         try:
             topic = self._topics[batches[0].topic]
-            records = await self._in_thread(lambda: without_erased(read_records(batches), topic.erased_offsets))
+            records, slices = await self._in_thread(partial(_read_slices, batches, topic.erased_offsets))
             errors: list[RowError] = []
-            slices = await self._in_thread(partial(slices_by_key, records))
             for rows in slices:
                 errors += await self._write_slice(records, rows)
                 if len(slices) > 1 or self._waiting.is_waiting(topic.name):
@@ -412,6 +411,11 @@ class Sink:
         if self._publisher is None:
             self._publisher = await self.app.add_async_context(self._clients.publisher(self._kafka))
         return self._publisher
+
+
+def _read_slices(batches: Sequence[FetchedBatch], erased: ErasedOffsets) -> tuple[RecordColumns, list[I64]]:
+    records = without_erased(read_records(batches), erased)
+    return records, slices_by_key(records)
 
 
 def _urgency(plan: InsertPlan, ages: RowAges) -> Urgency:

@@ -13,6 +13,7 @@ import numpy as np
 from fluvial.records import I64, RecordColumns
 from fluvial.sinks.rows import group_keys
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.joined_batches import can_join
 
 # Limits of everything that waits or is being written. Batches wait as they were fetched, which is about 70 bytes per row.
 MAX_RECORDS, MAX_BYTES = 1_500_000, 128 << 20
@@ -64,14 +65,10 @@ class WaitingBatches:
         partition = next(iter(partitions))
         waiting = partitions.pop(partition)
         batches = [waiting.popleft()]
-        size = batches[0].size_bytes
-        while waiting:
-            size += waiting[0].size_bytes
-            is_full = size > TAKEN_BYTES or waiting[0].next_offset - batches[0].first_offset > TAKEN_RECORDS
-            if is_full or waiting[0].first_offset != batches[-1].next_offset:
-                partitions[partition] = waiting
-                break
+        while waiting and can_join(batches, waiting[0], TAKEN_BYTES, TAKEN_RECORDS):
             batches.append(waiting.popleft())
+        if waiting:
+            partitions[partition] = waiting
         else:
             del self._waiting_since[topic, partition]
         return batches

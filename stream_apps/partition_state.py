@@ -7,6 +7,7 @@ from typing import Any
 
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.joined_batches import can_join
 
 
 @dataclass(slots=True, eq=False)
@@ -30,10 +31,7 @@ class PartitionState:
 
     def can_join(self, batch: FetchedBatch, most_bytes: int) -> bool:
         """Return whether a batch may be added to the waiting ones. Those of a backlog are as large as they should be."""
-        if not self.waiting:
-            return False
-        previous, size = self.waiting[-1], sum(waiting.size_bytes for waiting in self.waiting)
-        return previous.log_end <= previous.next_offset == batch.first_offset and size + batch.size_bytes <= most_bytes
+        return can_join(self.waiting, batch, most_bytes) and self.waiting[-1].log_end <= batch.first_offset
 
 
 def start_task(work: Coroutine[Any, Any, None], running: set[asyncio.Task[None]]) -> asyncio.Task[None]:

@@ -188,6 +188,10 @@ def test_consumer_options_are_read_at_start(name: str) -> None:
     assert name in aiokafka.AIOKafkaConsumer.start.__code__.co_names
 
 
+def test_wait_of_fetches_is_read_for_each_request() -> None:
+    assert "_fetch_max_wait_ms" in fetcher.Fetcher._get_actions_per_node.__code__.co_names
+
+
 def test_client_request_timeout_is_read_when_connecting() -> None:
     assert "_request_timeout_ms" in aiokafka.client.AIOKafkaClient._get_conn.__code__.co_names
     assert "_request_timeout_ms" in aiokafka.AIOKafkaConsumer.__init__.__code__.co_names

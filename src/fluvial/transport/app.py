@@ -86,13 +86,15 @@ class BatchTopic:
 class FetchOptions:
     """Limits of fetches, per partition and per request.
 
-    The broker responds when ``min_bytes`` are available, or after ``wait_ms``. This delays live records by up to a tenth of
-    a second, but a small batch takes almost as much CPU time as one of a thousand records.
+    The broker responds when ``min_bytes`` are available, or after ``wait_ms``; in a busy process, after up to
+    ``longest_wait_ms`` (`FetchPace`). This delays live records, but a small batch takes almost as much CPU time as one of a
+    thousand records.
     """
 
     partition_bytes: int
     min_bytes: int = 512 << 10
     wait_ms: int = 100
+    longest_wait_ms: int = 500
 
     @property
     def request_bytes(self) -> int:

@@ -3,12 +3,23 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from math import inf
 
 import numpy as np
 
 from fluvial.columns import concat_spans
 from fluvial.records import I64, Mask, RecordColumns, Spans
 from fluvial.transport.fetch import FetchedBatch
+
+
+def can_join(batches: Sequence[FetchedBatch], batch: FetchedBatch, max_bytes: int, max_offsets: float = inf) -> bool:
+    """Return whether a batch continues some batches, and all of them together are within the limits."""
+    return (
+        bool(batches)
+        and batches[-1].next_offset == batch.first_offset
+        and batch.next_offset - batches[0].first_offset <= max_offsets
+        and sum(earlier.size_bytes for earlier in batches) + batch.size_bytes <= max_bytes
+    )
 
 
 def join_batches(batches: Sequence[FetchedBatch]) -> FetchedBatch:

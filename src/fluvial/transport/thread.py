@@ -20,6 +20,7 @@ from faust.types import TP
 from fluvial.errors import TransportError
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.fetch import enable_batches
+from fluvial.transport.fetch_pace import FetchPace
 
 CLOSE_SECONDS = 10.0
 # After these times, a broker that hangs or is unreachable is abandoned for its successor: a fetch may return megabytes, but a
@@ -100,6 +101,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         consumer._fetch_max_bytes = options.request_bytes
         consumer._fetch_min_bytes = min(options.min_bytes, options.partition_bytes)
         consumer._fetch_max_wait_ms = options.wait_ms
+        self._pace = FetchPace(options.wait_ms, options.longest_wait_ms)
         # Faust's setting also limits the loading of state.
         consumer._request_timeout_ms = int(1000 * self._join_seconds)
         consumer._client._request_timeout_ms = int(1000 * FETCH_SECONDS)
@@ -219,6 +221,8 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             return {}  # aiokafka looked for a committed offset before the position was set
         finally:
             self._fetch_deadline = None
+        self._pace.note_fetch(len(found))
+        consumer._fetcher._fetch_max_wait_ms = self._pace.wait_ms
         return found
 
     async def ends(self, tps: Iterable[TP]) -> dict[TP, int]:

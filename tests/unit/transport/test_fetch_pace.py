@@ -1,0 +1,46 @@
+"""Fetches wait as long as a busy process needs, and no longer."""
+
+from dataclasses import dataclass
+
+import pytest
+
+from fluvial.transport.fetch_pace import FetchPace
+
+
+@dataclass
+class Process:
+    """Its clocks, in seconds."""
+
+    now: float = 0.0
+    cpu: float = 0.0
+
+    def __post_init__(self) -> None:
+        self.pace = FetchPace(100, 500, lambda: self.now, lambda: self.cpu)
+
+    def fetch(self, rounds: int, cpu_per_round: float, pause: float = 0.0) -> None:
+        for _ in range(rounds):
+            self.now += self.pace.wait_ms / 1000 + pause
+            self.cpu += cpu_per_round
+            self.pace.note_fetch(4)
+
+
+@pytest.mark.parametrize(("cpu_per_round", "wait_ms"), [(0.01, 100), (0.07, 280), (0.3, 500)])
+def test_wait_is_the_shortest_that_keeps_the_process_at_a_quarter_of_a_core(cpu_per_round: float, wait_ms: int) -> None:
+    process = Process()
+    process.fetch(50, 0.3)
+    process.fetch(50, cpu_per_round)
+    assert process.pace.wait_ms == wait_ms
+
+
+def test_single_records_do_not_wait_longer_in_a_busy_process() -> None:
+    process = Process()
+    process.fetch(50, cpu_per_round=1.0, pause=1.0)
+    assert process.pace.wait_ms == 100
+
+
+def test_wait_is_short_again_when_records_stop() -> None:
+    process = Process()
+    process.fetch(50, 0.3)
+    process.now += 2
+    process.pace.note_fetch(0)
+    assert process.pace.wait_ms == 100
