@@ -8,6 +8,7 @@ import csv
 import json
 import os
 import subprocess
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -27,11 +28,12 @@ from fluvial.cluster import ClusterSpec, LocalCluster
 from fluvial.cluster.artifacts import read_lock, resolve
 from fluvial.cluster.java import find_java
 from fluvial.columns import spans_from_strings
-from fluvial.errors import ProvisioningError
+from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import RegistrySettings, Settings, load_settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.messages import write_records
 from fluvial.transport.publisher import Publisher
 from support.commands import Commands
 from support.ports import PORTS
@@ -42,6 +44,7 @@ pytestmark = [
     pytest.mark.skipif(os.environ.get("FLUVIAL_TEST_SERVERS", "local") != "local", reason="tests local servers"),
 ]
 
+SHOP = Path(__file__).parents[2] / "examples" / "shop"
 PREFIX = "team-a."
 READINGS = f"{PREFIX}iot.readings"
 RULES = """
@@ -248,3 +251,31 @@ def test_registry_accepts_tokens_of_the_token_server(secured: Secured) -> None:
     settings = RegistrySettings(url=found.registry.url, ssl_ca_location=found.registry.ssl_ca_location, **oauth)
     with Registry(settings) as registry:
         assert registry.compatibility(f"{READINGS}-value") is not None
+
+
+def test_the_shop_example_only_reads_the_topics_of_its_services(secured: Secured) -> None:
+    shop = {
+        "FLUVIAL_WORKER__DECLARATIONS": str(SHOP / "declaration.py"),
+        "FLUVIAL_WORKER__SHIPPED": "false",
+        "FLUVIAL_KAFKA__ID_PREFIX": "team-b.",
+        "FLUVIAL_KAFKA__TOPIC_PREFIX": "team-b.",
+        "FLUVIAL_KAFKA__PARTITIONS": "2",
+        "FLUVIAL_CASSANDRA__KEYSPACE": "shop",
+    }
+    administrator = Commands({**secured.administrator.environment, **shop}, secured.folder)
+    subprocess.run([sys.executable, SHOP / "generate.py"], env=administrator.environment, check=True)
+    administrator.run("init", "--quiet", "--rights", "create")
+    assert "note" not in secured.commands("init", **shop).run("init").out
+    with ExitStack() as running:
+        services = [running.enter_context(secured.commands(s, **shop).started(s)) for s in ("copier", "worker", "sink")]
+
+        def has_alert() -> bool:
+            assert [service.args for service in services if service.poll() is not None] == []
+            alerts = secured.commands("api", **shop).run("alerts", "list", "--from", "2026-03-01", "--to", "2026-03-06")
+            return "Hamburg" in alerts.out
+
+        until(has_alert, 600, "the unpaid orders raise an alert")
+        assert "example-orders" in secured.commands("status", **shop).run("status").out
+    copier = secured.settings("copier").kafka
+    with pytest.raises(TransportError, match="authorization failed"):
+        write_records(copier, "example-orders", {"key": b"{}"})

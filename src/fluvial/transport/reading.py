@@ -9,9 +9,10 @@ async with LogReader(settings.kafka, {"iot.readings"}) as reader:
             first = batch.next_offset
 """
 
-from collections.abc import Iterable, Mapping
+import asyncio
+from collections.abc import Coroutine, Iterable, Mapping
 from types import TracebackType
-from typing import Self
+from typing import Any, Self
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError
@@ -22,6 +23,9 @@ from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.fetch import FetchedBatch, enable_batches
 
 PartitionId = tuple[str, int]
+
+# How long connecting or disconnecting may continue after a cancellation.
+GRACE_SECONDS = 1.0
 
 
 class OffsetGoneError(TransportError):
@@ -61,7 +65,7 @@ class LogReader:
             fetch_min_bytes=1,
         )
         try:
-            await self._consumer.start()
+            await _finish(self._consumer.start())
         except BaseException as e:
             await self._consumer.stop()
             if not isinstance(e, KafkaError):  # cancelled, because Kafka hangs
@@ -76,7 +80,7 @@ class LogReader:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         """Disconnect."""
-        await self._open.stop()
+        await _finish(self._open.stop())
 
     async def bounds(self, places: Iterable[PartitionId]) -> dict[PartitionId, tuple[int, int]]:
         """Return the available offsets of each partition: the first one, and the one after the last readable one."""
@@ -125,3 +129,15 @@ class LogReader:
     def _open(self) -> AIOKafkaConsumer:
         assert self._consumer is not None, "used outside its `async with`"
         return self._consumer
+
+
+async def _finish(step: Coroutine[Any, Any, None]) -> None:
+    """Await a step that a cancellation only interrupts if Kafka hangs, because aiokafka then leaves its connection open."""
+    task = asyncio.create_task(step)
+    try:
+        await asyncio.shield(task)
+    except asyncio.CancelledError:
+        await asyncio.wait([task], timeout=GRACE_SECONDS)
+        task.cancel()
+        await asyncio.wait([task])
+        raise
