@@ -23,7 +23,7 @@ from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, TimeRanges, co
 from fluvial.stream_apps.repair.reach import Memory, Reach, SeenEvents, find_reach
 from fluvial.stream_apps.repair.slices import Offsets, Read, Requests, Seek, SliceReader
 from fluvial.stream_apps.repair.state import Job, Settlement
-from fluvial.stream_apps.repair.versions import Versions, upstream_keys
+from fluvial.stream_apps.repair.versions import Versions, row_groups, upstream_keys
 from fluvial.stream_apps.repair.withheld import row_codes
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.validation import take_batch
@@ -124,7 +124,7 @@ class Recomputation:
             batch, _ = selection.apply(records, _joined(job, batch))
             rows, times = upstream_keys(batch, rekey), batch.events.longs(pipeline.event_time).values
             nameless_times.append(np.unique(times[(batch.kind == EVENT) & ~rows.valid]))
-            copies = np.flatnonzero((batch.kind == EVENT) & ranges.contain(rows.values, times))
+            copies = np.flatnonzero((batch.kind == EVENT) & ranges.contain(row_groups(rows.values, pipeline), times))
             parts.append(
                 merge_entries(new_entries(_key_hashes(pipeline, batch)[copies], times[copies]), pipeline.window)
             )

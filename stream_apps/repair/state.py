@@ -23,7 +23,7 @@ from fluvial.stream_apps.repair.lookup_changes import FormerPositions, JobJoin
 from fluvial.stream_apps.repair.missed import partly_late
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, find, hash_keys
 from fluvial.stream_apps.repair.reach import has_long_memory
-from fluvial.stream_apps.repair.versions import RETRACTION, is_correction
+from fluvial.stream_apps.repair.versions import RETRACTION, is_correction, row_groups
 from fluvial.stream_apps.repair.withheld import WithheldRows
 
 # The most entries of one job. There are fewer if their windows need too much memory.
@@ -190,7 +190,7 @@ class RepairState:
     def _corrected_rows(self, batch: StageBatch) -> Table:
         rows, events = np.flatnonzero(is_correction(batch, self._aggregation.generation)), batch.events
         times = events.longs(self._pipeline.event_time).values[rows]
-        entries = pending.new_entries(events.longs(UPSTREAM_ROW).values[rows], times)
+        entries = pending.new_entries(row_groups(events.longs(UPSTREAM_ROW).values[rows], self._pipeline), times)
         entries["is_row"], entries["events"] = 1, events.longs("upstream_index").values[rows] != RETRACTION
         return entries
 

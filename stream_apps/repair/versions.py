@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.declare.pipelines import Rekey
+from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, FILTERED
@@ -14,6 +14,7 @@ from fluvial.stream_apps.repair.ranges import combine, find, hash_keys
 
 # The `upstream_index` of a record that only withdraws the earlier versions of its row.
 RETRACTION = -1
+JOINED_ROW_GROUPS = 1_024
 # The `upstream_version` of a copy of an open window (R49). It replaces nothing.
 PREVIEW = -1
 
@@ -34,6 +35,14 @@ def upstream_keys(batch: StageBatch, rekey: Rekey) -> Longs:
     if (stated.valid >= batch.events.ok).all() or rekey.row_key is None or not set(rekey.row_key) <= set(rekey.fields):
         return stated
     return Longs(hash_keys(key_spans(batch.events.columns, rekey.row_key)), batch.events.ok)
+
+
+def row_groups(upstream_rows: I64, pipeline: Pipeline) -> I64:
+    """Return the keys under which corrections of these rows are pending.
+
+    Each joined event is a row of its own, so a flood of them could not be merged into ranges of time. They form a few groups.
+    """
+    return upstream_rows if pipeline.stream_join is None else upstream_rows % JOINED_ROW_GROUPS
 
 
 class Versions:

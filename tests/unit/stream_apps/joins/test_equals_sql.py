@@ -11,6 +11,7 @@ import pytest
 from fluvial import Lookup, Sum
 from fluvial.declare.graph import Catalog
 from fluvial.stream_apps.joins import buffer, pending, recompute
+from fluvial.stream_apps.repair import versions
 from fluvial.testing.checks import Checks, new_simulation
 from fluvial.testing.memory import Deployment, MemoryWorker, lookups_in_memory
 from support import joins
@@ -51,6 +52,7 @@ def test_tables_equal_sql_with_random_interleavings_and_restarts(seed, monkeypat
         monkeypatch.setattr(pending, "MOST_ENTRIES", 4)
         monkeypatch.setattr(pending, "MERGED_ENTRIES", 2)
         monkeypatch.setattr(recompute, "MOST_EVENTS", 12)
+        monkeypatch.setattr(versions, "JOINED_ROW_GROUPS", 3)
         monkeypatch.setattr(buffer, "CHUNK_EVENTS", 5)
     pipelines = [joins.STORE_HOUR, *rng.sample(joins.PIPELINES[1:], 2)]
     orders, payments = random_events(rng, 80)

@@ -14,8 +14,9 @@ from fluvial.columns import spans_from_strings
 from fluvial.declare.graph import Catalog
 from fluvial.producers.ticks import closing_instant
 from fluvial.stream_apps.encoding import encode_output
-from fluvial.stream_apps.joins import pacing
+from fluvial.stream_apps.joins import pacing, pending
 from fluvial.stream_apps.operators import repartition
+from fluvial.stream_apps.repair import versions
 from fluvial.testing.memory import PARTITIONS
 from fluvial.transport.messages import columns_of
 from fluvial.transport.partitioner import partition_for
@@ -154,6 +155,25 @@ def test_memory_does_not_grow_with_new_keys():
         send(worker, orders, payments, until=minutes.stop * MINUTE)
         waiting.append(sum(stage.join.waiting_events for stage in worker.stages.values() if stage.join))
     assert waiting[2:] == [2 * 16] * 10
+
+
+def test_what_is_pending_after_a_flood_of_late_events_does_not_grow_with_their_keys(monkeypatch):
+    monkeypatch.setattr(pending, "MOST_ENTRIES", 20)
+    monkeypatch.setattr(pending, "MERGED_ENTRIES", 5)
+    monkeypatch.setattr(versions, "JOINED_ROW_GROUPS", 4)
+    worker = SteppedWorker(declare(STORE_HOUR))
+    send(worker, until=9 * HOUR)
+    send(worker, [order(number, number * 1_000) for number in range(600)])
+
+    def entries(topic):
+        states = [worker.stages[topic, p].state()["components"] for p in range(PARTITIONS)]
+        return sum(len(part["arrays"]["repairs.pending"]) for state in states for part in state.values())
+
+    assert entries(BOTH) <= 5 * PARTITIONS
+    worker._repair()
+    worker.process()
+    assert 0 < entries(JOINED) <= 4
+    assert [row["unpaid"] for row in worker.run().rows] == [600]
 
 
 def test_a_checkpoint_is_continued_after_the_schemas_have_gained_a_field():
