@@ -4,7 +4,7 @@ async with LogReader(settings.kafka, {"iot.readings"}) as reader:
     first, end = (await reader.bounds([("iot.readings", 3)]))["iot.readings", 3]
     reader.start({("iot.readings", 3): first})
     while first < end:
-        for batch in await reader.fetched(0.5):           # a FetchedBatch
+        for batch in await reader.fetch(0.5):             # a FetchedBatch
             columns = await asyncio.to_thread(batch.columns)
             first = batch.next_offset
 """
