@@ -286,6 +286,8 @@ class Recomputation:
         undone = np.maximum(entries["first"], closed)
         if isinstance(window, Session):
             waiting["first"], wake_at = np.where(reach.own_end <= closed, undone + 1, entries["first"]), reach.known_end
+            # Through the last event of the corrected session, so that the live rows of all its parts are left out.
+            waiting["reach"] = reach.known_end - window.gap_ms
         else:
             waiting["first"], wake_at = undone, window.end_of(window.first_start(undone))
         waiting["wake_at"] = np.where(reach.known_end > closed, wake_at, ENDLESS)

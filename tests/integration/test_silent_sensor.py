@@ -1,11 +1,11 @@
-"""A sensor sends a few readings, the last one alarming, and fails. Its rows, its series and its alert appear."""
+"""A sensor sends a few readings, the last one alarming, and fails. Its rows of all kinds, its series and its alert appear."""
 
 import asyncio
 import time
 
 import pytest
 
-from fluvial import AlertRule, Declaration, Max, Pipeline, Threshold, Tumbling
+from fluvial import AlertRule, Declaration, Max, Pipeline, Session, Threshold, Tumbling
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS
@@ -20,10 +20,14 @@ from support.transport import eventually
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 
 COMMON = {"source": "iot.readings", "key": "sensor_id", "aggregates": {"peak": Max("value")}, "lateness_ms": 0}
+AGES = Pipeline(window=Tumbling(10_000 * DAY_MS), early_ms=2_000, table="ages", **COMMON)
 DECLARATION = Declaration(
     (
         Pipeline(window=Tumbling(2_000), early_ms=0, table="moments", **COMMON),
-        Pipeline(window=Tumbling(10_000 * DAY_MS), early_ms=2_000, table="ages", **COMMON),
+        Pipeline(window=Session(DAY_MS), early_ms=2_000, table="visits", **COMMON),
+        Pipeline(
+            AGES, key="sensor_id", window=AGES.window, aggregates={"peak": Max("peak")}, early_ms=2_000, table="rollup"
+        ),
     ),
     alerts=AlertRule("hot", "moments", Threshold(above=90.0), "peak"),
 )
@@ -46,7 +50,8 @@ async def test_last_reading_is_in_its_row_and_raises_its_alert(cluster_settings:
                     )
                     async with Publisher(settings.kafka) as publisher:
                         await (await publisher.publish_records(topic, [record]))
-                    await eventually(lambda: (sensor, value, False) in select("sensor_id, peak, final FROM ages"), 120)
+                    queries = [f"sensor_id, peak, final FROM {table}" for table in ("ages", "visits", "rollup")]
+                    await eventually(lambda: all((sensor, value, False) in select(query) for query in queries), 120)
 
                 def select(columns: str) -> list[tuple]:
                     assert not services.done(), services.result()

@@ -20,7 +20,8 @@ POLL_SECONDS = 0.25
 class VersionReader(threading.Thread):
     """Context manager that reads whole tables repeatedly at quorum. I3: no write timestamp decreases.
 
-    No row disappears, except for a session that has become part of another one, and then it does not return.
+    No row disappears, except for a session that has become part of another one. A worker that has yet to repair that can
+    write it again, with a greater timestamp.
     """
 
     def __init__(self, cassandra: CassandraSettings, pipelines: Sequence[Pipeline]) -> None:
@@ -29,7 +30,7 @@ class VersionReader(threading.Thread):
         self._pipelines = pipelines
         self._done = threading.Event()
         self.seen: dict[tuple[Any, ...], int] = {}
-        self._deleted: set[tuple[Any, ...]] = set()
+        self._deleted: dict[tuple[Any, ...], int] = {}
         self.rounds = 0
         self.violations: list[str] = []
         self.errors: list[str] = []
@@ -68,13 +69,12 @@ class VersionReader(threading.Thread):
                 self.violations.append(
                     f"I3: {row} changed back from {before >> 44}/{before & (1 << 44) - 1} to {version}"
                 )
-            if row in self._deleted:
+            if version <= self._deleted.pop(row, -1):
                 self.violations.append(f"I3: {row} has returned")
-                self._deleted.remove(row)
             self.seen[row] = version
         for row in [r for r in self.seen if r[0] == t.name and r not in found]:
             if isinstance(pipeline.window, Session):
-                self._deleted.add(row)
+                self._deleted[row] = self.seen[row]
             else:
                 self.violations.append(f"I3: {row} disappeared")
             del self.seen[row]

@@ -55,6 +55,22 @@ def test_a_session_that_starts_earlier_or_is_merged_has_one_row_a_second_later()
         assert counts(worker, "visits") == expected
 
 
+def test_a_session_that_a_repair_has_merged_into_an_earlier_one_gets_no_rows_of_its_own_again() -> None:
+    worker = SteppedWorker(Declaration(replace(VISITS, lateness_ms=0)), is_live=True)
+    worker.send(readings(0, 18, 27))
+    worker.send(readings(9))
+    worker.wait(1)
+    assert counts(worker, "visits") == {0: 4}
+
+    worker.send(readings(30))
+    worker.seconds += 20
+    assert not any(
+        len(rows["final"]) for s in worker.stages.values() for _, rows in s.overdue_rows(worker.seconds).rows
+    )
+    worker.repair()
+    assert counts(worker, "visits") == {0: 5}
+
+
 def test_the_early_interval_of_sessions_can_change_without_a_rebuild() -> None:
     assert pipeline_fingerprint(VISITS, 0) == pipeline_fingerprint(replace(VISITS, early_ms=0), 0)
 
