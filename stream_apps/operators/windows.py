@@ -136,9 +136,9 @@ class WindowOperator:
             self._add_rows(rows, output)
 
     def add_open_rows(self, output: StageOutput) -> None:
-        """Add an early row of every open window to an output (R31)."""
-        if (aggregation := self._with_previews()).windows.open_windows:
-            self._add_rows(aggregation.open_rows(aggregation.last_offset), output)
+        """Add an early row of every open window to an output (R31), unless the end of a backlog has just added the same."""
+        if (rows := self._with_previews().unreleased_rows()) is not None:
+            self._add_rows(rows, output)
 
     def add_overdue_rows(self, now: float, output: StageOutput) -> None:
         """Add early rows with the events that have waited for one (R37). ``now`` is a monotonic time in seconds."""

@@ -66,6 +66,8 @@ class AlignedWindows(ClosingWindows):
         )
         self.arrays.state["free"] = n
         self._holds_rows = False
+        # The windows whose rows `take_held_rows` has returned last, and as of which offset.
+        self._released_offset, self._released = -1, no_places(0)
 
     @property
     def holds_rows(self) -> bool:
@@ -75,7 +77,13 @@ class AlignedWindows(ClosingWindows):
         if not self._holds_rows:
             return None
         self._holds_rows, slots = False, open_slots(self.arrays.windows)
-        return self.early_rows(slots[self.arrays.windows["row"][slots] == HELD], offset)
+        self._released_offset, self._released = offset, slots[self.arrays.windows["row"][slots] == HELD]
+        return self.early_rows(self._released, offset)
+
+    def unreleased_rows(self, offset: int) -> Rows:
+        slots = open_slots(self.arrays.windows)
+        is_released = np.isin(slots, self._released) & (offset == self._released_offset)
+        return self.early_rows(slots[~is_released], offset)
 
     def early_rows(self, slots: I64, offset: int) -> Rows:
         out = new_output(len(slots), len(slots))

@@ -116,6 +116,10 @@ class OpenWindows(ABC):
         """Return the readings of the open windows, for each ordered accumulator."""
         return [accumulator.open_readings() for accumulator in self.accumulators.ordered]
 
+    def unreleased_rows(self, offset: int) -> Rows:
+        """Return the rows of `open_rows`, except for those that `take_held_rows` has returned as of the same offset."""
+        return self.open_rows(offset)
+
     def least_start(self, limit: int) -> int:
         """Return the least start of an open window, but at most ``limit``."""
         windows = self.arrays.windows

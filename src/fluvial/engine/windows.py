@@ -207,6 +207,11 @@ class Aggregation:
         """Return early rows of all open windows as of ``offset``, for the end of a bounded run."""
         return self.columns(self.still_open(offset))
 
+    def unreleased_rows(self) -> dict[str, Column] | None:
+        """Return the rows of `open_rows` that the end of a backlog has not just published; None if there are none."""
+        rows = self.windows.unreleased_rows(self.last_offset) if self.windows.open_windows else None
+        return self.columns(rows) if rows else None
+
     def still_open(self, offset: int) -> Rows:
         """Return the rows of `open_rows` in the engine's format."""
         return self.windows.open_rows(offset)

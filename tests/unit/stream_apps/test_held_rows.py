@@ -52,6 +52,19 @@ def test_backlog_publishes_final_rows_and_at_its_end_the_open_windows(restart):
     assert not any("holds_rows" in counts for counts in stage.ledger().values())
 
 
+def test_bounded_run_does_not_repeat_the_rows_of_the_end_of_a_backlog():
+    log = STAGES.log_of(TOPIC, readings("silent", range(0, 330, 10)) + readings("other", [330, 331]))
+    stage = STAGES.new(TOPIC)
+    stage.process(fetch(stage, log, 0, len(log) - 2), len(log) - 1)
+    assert len(summary(stage.process(fetch(stage, log, len(log) - 2, len(log) - 1), len(log) - 1))) == 3
+    assert summary(stage.open_rows()) == [
+        ("sensor_minute", "other", 300, 1, False),
+        ("sensor_hour", "other", 0, 1, False),
+    ]
+    stage.process(fetch(stage, log, len(log) - 1), len(log))
+    assert len(summary(stage.open_rows())) == 5
+
+
 @given(window=st.sampled_from(sorted(WINDOWS.keys() - {"session", "latest"})), data=st.data())
 def test_holding_rows_changes_no_final_row_and_loses_no_early_one(window, data):
     declared = pipelines(WINDOWS[window]) | pipelines_with_named_aggregates(WINDOWS[window])
