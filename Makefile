@@ -102,7 +102,7 @@ types: $(VENV)/.packages
 check: lint types unit ## lint, types and unit tests
 
 bench: $(VENV)/.wheel ## the headline figures, next to Flink's; AGAINST=revision or path adds another release
-	$(BIN)/python tests/bench/run.py $(if $(AGAINST),--against $(AGAINST))
+	$(BIN)/python tests/bench/run.py --backfill-events 4000000 --backfill-sensors 4000 --live-steps 2 --flink-slots 2 $(if $(AGAINST),--against $(AGAINST))
 
 bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, also slow ones
 	$(BIN)/python tests/bench/run.py --suite peers
