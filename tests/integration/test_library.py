@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial import Count, Declaration, Fluvial, Max, Pipeline
+from fluvial import Count, Declaration, Fluvial, Lookup, Max, Pipeline
 from fluvial.errors import PipelineError, ProvisioningError
 from support.deployment import configured, separate_deployment
 from support.markdown import steps
@@ -18,10 +18,10 @@ from support.rooms import MINUTE, NOON, READINGS, ROOM_MINUTE, ROOMS, SCHEMA
 pytestmark = pytest.mark.integration
 
 # The same names with another meaning.
+FLOORS = Lookup("floors", key="room", fields={"floor": "long"})
+PEAK_COLUMNS = {"n": Count(), "peak": Max("celsius"), "floor": Max("floor")}
 PEAKS = Declaration(
-    Pipeline(
-        READINGS, key="room", window=MINUTE, aggregates={"n": Count(), "peak": Max("celsius")}, table="room_minute"
-    ),
+    Pipeline(READINGS, join=FLOORS, key="room", window=MINUTE, aggregates=PEAK_COLUMNS, table="room_minute"),
     schemas=SCHEMA,
 )
 
@@ -58,12 +58,14 @@ async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, t
                 await means.publish("room", [])
 
             assert await means.backfill(READINGS, readings("hall", 1, 2, 6, 10) + readings("attic", 5)) == 5
+            assert await means.backfill(READINGS, []) == await means.publish(READINGS, []) == 0
+            await peaks.update_lookup(FLOORS, [{"room": "hall", "floor": 3, "valid_from": NOON}])
             async with means.running(), peaks.running():
                 assert signal.getsignal(signal.SIGTERM) == process_state[0]
                 await peaks.backfill("rooms", readings("hall", 7, 9))
                 await wait_for_rows(means, "room_minute", "hall", mean=[3.0, 10.0], final=[True, True])
                 await wait_for_rows(means, "house_minute", n=[4, 1], final=[True, True])
-                await wait_for_rows(peaks, "room_minute", "hall", n=[2], peak=[9.0], final=[True])
+                await wait_for_rows(peaks, "room_minute", "hall", n=[2], peak=[9.0], floor=[3], final=[True])
 
             late = {"room": "hall", "event_time": NOON + timedelta(seconds=1), "celsius": 11.0}
             await means.publish(READINGS, [late])

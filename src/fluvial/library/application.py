@@ -12,6 +12,7 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.cassandra import close, connect
+from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError, PipelineError, ProvisioningError
@@ -119,6 +120,14 @@ class Fluvial:
         Events that arrive for these windows afterwards are late. Arguments and errors are those of `publish`.
         """
         return await self._events.backfill(_name_of(topic), events)
+
+    async def update_lookup(self, lookup: Lookup | str, versions: EventData) -> int:
+        """Store versions of a lookup, and return their number when Kafka has acknowledged all of them.
+
+        Each has the key, the fields (missing ones are null), and optionally ``valid_from`` (default: now) and ``deleted``.
+        Their forms and the errors are those of `publish`.
+        """
+        return await self._events.update_lookup(_name_of(lookup), versions)
 
     async def run(self) -> None:
         """Run what ``fluvial run`` runs, until the task is cancelled. `close` also cancels it.
@@ -249,7 +258,7 @@ class Fluvial:
             close(session)
 
 
-def _name_of(declared: Topic | Pipeline | str) -> str:
+def _name_of(declared: Topic | Pipeline | Lookup | str) -> str:
     return declared if isinstance(declared, str) else declared.name
 
 

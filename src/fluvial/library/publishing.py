@@ -1,4 +1,4 @@
-"""Publish a program's events to the event topics of a deployment."""
+"""Publish a program's events, and the versions of its lookups."""
 
 import asyncio
 from collections.abc import Callable
@@ -9,8 +9,10 @@ from fluvial.avro.registry import Registry
 from fluvial.declare.graph import Catalog
 from fluvial.errors import PipelineError
 from fluvial.library.events import EventData, EventRecords, encode_events
+from fluvial.lookups import find_lookup
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
+from fluvial.producers.gateway.lookups import version_validators
 from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import LatestTimes, completion_ticks, event_clock, publish_completion
 from fluvial.settings import Settings
@@ -41,18 +43,26 @@ class EventPublisher:
 
     async def publish(self, topic: str, events: EventData) -> int:
         """See `Fluvial.publish`."""
+        return await self._publish(self._event_topic(topic), events)
+
+    async def update_lookup(self, name: str, versions: EventData) -> int:
+        """See `Fluvial.update_lookup`."""
+        return await self._publish(self._settings.kafka.topic(find_lookup(self._catalog, name).topic), versions)
+
+    async def _publish(self, topic: str, events: EventData) -> int:
         async with self._turn:
-            destination, records = await asyncio.to_thread(self._encode, topic, events)
+            _, records = await asyncio.to_thread(self._encode, topic, events)
             publisher = await self._ensure_publisher()
-            delivery = await publisher.publish(destination.validator.topic, records.keys, records.values)
+            delivery = await publisher.publish(topic, records.keys, records.values)
         await delivery
         return len(records.values)
 
     async def backfill(self, topic: str, events: EventData) -> int:
         """See `Fluvial.backfill`."""
+        topic = self._event_topic(topic)
         async with self._turn:
             destination, records = await asyncio.to_thread(self._encode, topic, events)
-            records, topic = await asyncio.to_thread(records.sort_by_time), destination.validator.topic
+            records = await asyncio.to_thread(records.sort_by_time)
             publisher = await self._ensure_publisher()
             await (await publisher.publish(topic, records.keys, records.values))
             latest = LatestTimes()
@@ -77,20 +87,30 @@ class EventPublisher:
             self._publisher = await self._connections.enter_async_context(Publisher(self._settings.kafka))
         return self._publisher
 
+    def _event_topic(self, name: str) -> str:
+        kafka, declared = self._settings.kafka, self._catalog.event_topics
+        if kafka.topic(name) not in declared:
+            known = ", ".join(topic.removeprefix(kafka.topic_prefix) for topic in declared)
+            raise PipelineError(f"no pipeline reads events from {name}", hint=f"publish to one of {known}")
+        return kafka.topic(name)
+
     def _encode(self, topic: str, events: EventData) -> tuple[_Destination, EventRecords]:
-        name = self._settings.kafka.topic(topic)
-        if name not in self._destinations:
-            self._destinations[name] = self._describe(name)
-        destination = self._destinations[name]
+        if topic not in self._destinations:
+            self._destinations[topic] = self._describe(topic)
+        destination = self._destinations[topic]
         return destination, encode_events(events, destination.validator, destination.now_ms())
 
     def _describe(self, topic: str) -> _Destination:
         settings, catalog = self._settings, self._catalog
-        if topic not in catalog.event_topics:
-            known = ", ".join(name.removeprefix(settings.kafka.topic_prefix) for name in catalog.event_topics)
-            raise PipelineError(f"no pipeline reads events from {topic}", hint=f"publish to one of {known}")
         check_private_fields(settings.gateway, catalog)
         partitions = partition_counts(settings.kafka, {topic})
         with Registry(settings.registry) as registry:
-            validator = event_validator(settings, event_topic(catalog, topic), registry, settings.gateway.pseudonyms)
+            if topic in catalog.event_topics:
+                validator = event_validator(
+                    settings, event_topic(catalog, topic), registry, settings.gateway.pseudonyms
+                )
+            else:
+                validator = next(
+                    v for v in version_validators(settings, catalog, registry).values() if v.topic == topic
+                )
         return _Destination(validator, partitions[topic], event_clock(settings.kafka, partitions))
