@@ -16,6 +16,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 import fluvial
 from fluvial import page as pages
 from fluvial.api.context import Api, CurrentApi, RequestMetrics
+from fluvial.api.declaration_route import declaration_router
 from fluvial.api.openapi import openapi_document, page
 from fluvial.api.parameters import NoParameters
 from fluvial.api.problems import ApiError, response
@@ -97,7 +98,7 @@ def _routes() -> FastAPI:
         redirect_slashes=False,
         license_info={"name": "Apache-2.0", "identifier": "Apache-2.0"},
     )
-    for each in (tables_router, rows_router, sql_router, live_router, router):
+    for each in (tables_router, declaration_router, rows_router, sql_router, live_router, router):
         app.include_router(each)
     return app
 

@@ -19,6 +19,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fluvial import metrics
 from fluvial.api.access import AccessControl, ReadAccess
+from fluvial.api.declaration import DeclarationAnswer
 from fluvial.api.live import LiveHub
 from fluvial.api.parameters import CursorSigner, Limits
 from fluvial.api.problems import ApiError
@@ -74,6 +75,7 @@ class Api:
     pool: ThreadPoolExecutor
     ready: ReadinessCheck
     max_in_flight: int
+    declaration: DeclarationAnswer = field(default_factory=DeclarationAnswer, kw_only=True)
     private_metrics: bool = False
     pipeline: Callable[[], Any] | None = None
     live: LiveHub | None = None

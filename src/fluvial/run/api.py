@@ -17,6 +17,7 @@ from fluvial import metrics
 from fluvial.api.access import NOTHING_BY_ID, AccessControl, SeriesById, series_by_id
 from fluvial.api.app import api_app
 from fluvial.api.context import Api, ApiMetrics
+from fluvial.api.declaration import describe_declaration
 from fluvial.api.formats import json_rows
 from fluvial.api.live import LiveHub, ResultTopics
 from fluvial.api.parameters import CursorSigner, Limits
@@ -79,6 +80,7 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
                 by_id=series_by_id(catalog, settings.gateway.pseudonyms),
             )  # fmt: skip
             api.sql, api.windows = statements, {p.table.name: p.window for p in catalog.pipelines}
+            api.declaration = describe_declaration(settings, catalog)
             heartbeat = Heartbeat()
             api.counts.registry.register(
                 ServiceCollector(lambda: _process_metrics(heartbeat), lambda: _pipeline_metrics(pipeline_view))

@@ -37,6 +37,7 @@ async def test_document_is_valid_openapi_3_1() -> None:
 async def test_all_routes_and_problems_are_documented() -> None:
     found = await document()
     assert set(found["paths"]) == {
+        "/v1/declaration",
         "/v1/tables",
         "/v1/series",
         "/v1/query",

@@ -1,0 +1,100 @@
+"""The declared graph, without the topics that only carry copies: what reads what."""
+
+from collections.abc import Iterator, Sequence
+from typing import Literal
+
+from pydantic import BaseModel, Field
+
+from fluvial.declare.durations import format_duration
+from fluvial.declare.graph import Catalog
+from fluvial.declare.pipelines import Pipeline
+
+NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "rule"]
+
+
+class GraphInput(BaseModel):
+    """An edge that leads to a node."""
+
+    node: str = Field(description="the id of its start")
+    is_repartitioned: bool = False
+
+
+class GraphNode(BaseModel):
+    """A declared topic, lookup, join, pipeline or alert rule."""
+
+    id: str
+    kind: NodeKind
+    name: str
+    details: str = ""
+    inputs: list[GraphInput] = []
+    topic: str | None = Field(None, description="the full name of the topic that has its records")
+    reads: list[str] = Field([], description="the topics in which workers can be behind with it")
+
+
+def describe_graph(catalog: Catalog, pipelines: Sequence[Pipeline]) -> list[GraphNode]:
+    """Return the nodes of some of a catalog's pipelines, of what they read, and of their alert rules."""
+    nodes = {node.id: node for pipeline in pipelines for node in _nodes_of(pipeline, catalog)}
+    rules = [
+        GraphNode(
+            id=f"rule:{rule.name}",
+            kind="rule",
+            name=rule.name,
+            details=type(rule.condition).__name__ + (f" of {rule.column}" if rule.column else ""),
+            inputs=[GraphInput(node=pipeline.result_topic)],
+        )
+        for rule in catalog.alerts
+        for pipeline in pipelines
+        if pipeline.name == rule.pipeline
+    ]
+    return [*nodes.values(), *rules]
+
+
+def _nodes_of(pipeline: Pipeline, catalog: Catalog) -> Iterator[GraphNode]:
+    """Yield the node of a pipeline, after those of its inputs that are no pipelines. Topics are the ids of their nodes."""
+    source = pipeline.rekey.source if pipeline.rekey else pipeline.source
+    inputs = [GraphInput(node=source, is_repartitioned=pipeline.rekey is not None)]
+    if (join := pipeline.stream_join) is not None:
+        for topic in join.topics:
+            yield from _topic_nodes(topic, catalog)
+        yield GraphNode(
+            id=source,
+            kind="join",
+            name=f"on {', '.join(join.left.on)}",
+            details=f"within {format_duration(join.within_ms)}",
+            inputs=[GraphInput(node=topic, is_repartitioned=True) for topic in join.topics],
+            topic=source,
+            reads=[source],
+        )
+    elif source in catalog.event_topics:
+        yield from _topic_nodes(source, catalog)
+    for lookup in pipeline.join:
+        topic = catalog.kafka.topic(lookup.topic)
+        inputs.append(GraphInput(node=topic))
+        details = f"{', '.join(lookup.fields)} by {lookup.key}"
+        yield GraphNode(id=topic, kind="lookup", name=lookup.name, details=details, topic=topic)
+    yield GraphNode(
+        id=pipeline.result_topic,
+        kind="pipeline",
+        name=pipeline.name,
+        details=f"{pipeline.window.describe()}, {'by ' + ', '.join(pipeline.key) if pipeline.key else 'in total'}",
+        inputs=inputs,
+        topic=pipeline.result_topic,
+        reads=[pipeline.source],
+    )
+
+
+def _topic_nodes(name: str, catalog: Catalog) -> Iterator[GraphNode]:
+    topic, inputs = catalog.event_topics[name], []
+    if topic.source is not None:
+        external = f"external:{topic.source.topic}"
+        inputs.append(GraphInput(node=external))
+        yield GraphNode(id=external, kind="external", name=topic.source.topic, details=topic.source.format)
+    yield GraphNode(
+        id=name,
+        kind="topic",
+        name=name.removeprefix(catalog.kafka.topic_prefix),
+        details=topic.event,
+        inputs=inputs,
+        topic=name,
+        reads=[name],
+    )
