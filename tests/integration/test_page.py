@@ -93,7 +93,9 @@ def test_chart_of_a_sensor_with_markup_in_its_name(api: tuple[str, str], chromiu
     page.on("pageerror", lambda error: errors.append(str(error)))
     encoded_markup = MARKUP.replace("%", "%25").replace(",", "%2C")
     span = "from=2026-03-01T12:00:00Z&to=2026-03-01T13:00:00Z"
-    response = page.goto(f"{url}/?view=sensors&key=s1,temperature&key={quote(encoded_markup)},temperature&{span}")
+    response = page.goto(
+        f"{url}/?view=tables&table=sensor_minute&key=s1,temperature&key={quote(encoded_markup)},temperature&{span}"
+    )
     assert response is not None
     assert response.headers["content-security-policy"] == CONTENT_SECURITY_POLICY
     page.locator("dialog").get_by_label("Key").fill(api_key)
@@ -102,8 +104,8 @@ def test_chart_of_a_sensor_with_markup_in_its_name(api: tuple[str, str], chromiu
     expect(page.locator(".readout tbody tr").nth(1)).to_contain_text(MARKUP)
     expect(page.locator(".readout tbody tr").nth(1)).to_contain_text("27.375")
     expect(page.locator(".facts")).to_contain_text("120 rows of sensor_minute")
-    page.locator("nav a", has_text="Sites").click()
-    expect(page.locator(".state.empty")).to_contain_text("No sites yet")
+    page.locator("nav a", has_text="Fleet").click()
+    expect(page.locator(".state.empty")).to_contain_text("No devices yet")
     page.locator("nav a", has_text="Pipeline").click()
     expect(page.locator(".servers")).to_contain_text("cassandra")
     assert page.locator("img").count() == 0

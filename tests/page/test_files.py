@@ -1,9 +1,15 @@
 """The page's files: no inline code, no external resources, small modules; and its pure functions, run in the browser."""
 
+import csv
+import io
+import json
 import re
 from typing import Any
 
+import pyarrow as pa
+
 from fluvial.page import CONTENT_SECURITY_POLICY, INDEX, STATIC
+from fluvial.tabular import escape_formulas
 from support.chromium import OpenedPage
 
 OWN = [p for p in STATIC.rglob("*") if p.suffix in (".js", ".css", ".html") and "vendor" not in p.parts]
@@ -86,30 +92,65 @@ def test_incomplete_event_is_kept_for_the_next_chunk(opened: OpenedPage) -> None
     }
 
 
-def test_frame_has_gaps_at_missing_windows_and_splits_early_rows(opened: OpenedPage) -> None:
-    columns = "{t: [0, 10, 40], mean: [1, 2, 3], count: [1, 1, 1], duplicates: [0, 1, 0], final: [true, true, false]}"
-    frame = evaluate_in(
-        opened,
-        "chart/frame",
-        f"m.frameOf([{{key: ['a'], joined: 'a', columns: {columns}}}], {{time: 't', windowMs: 10}})",
+def test_zones_follow_daylight_saving_time(opened: OpenedPage) -> None:
+    texts = ["2026-03-29 01:59", "2026-03-29 02:30", "2026-03-29 03:00", "2026-10-25 02:30", "2026-10-25 03:00"]
+    times = f"{texts}.map((text) => m.parseInstant(text, m.fromWall))"
+    expression = (
+        f"(m.useZone('Europe/Berlin'), {times}.map((ms) => [m.rfc3339(ms).slice(11, 16), m.instant(ms).slice(11)]))"
     )
-    assert frame["x"] == [0, 10, 20, 40]
-    assert frame["series"][0]["mean"] == [1, 2, None, 3]
-    assert frame["duplicates"] == [None, 1, None, None]
-    assert frame["series"][0]["firstEarly"] == 3
-    parts = evaluate_in(
-        opened, "chart/frame", "m.split([1, 2, 3], {firstEarly: 2, row: [0, 1, 2], final: [true, true, false]})"
-    )
-    assert parts == [[1, 2, None], [None, 2, 3]]
-
-
-def test_last_count_spans_its_window(opened: OpenedPage) -> None:
-    frame = "{x: [0, 10], windowMs: 10, count: [3, 4], duplicates: [null, 1]}"
-    assert evaluate_in(opened, "chart/strip", f"m.stripLines({frame}).data") == [
-        [0, 10, 20],
-        [3, 4, 4],
-        [None, 1, None],
+    assert evaluate_in(opened, "time", expression) == [
+        ["00:59", "01:59"],
+        ["01:30", "03:30"],
+        ["01:00", "03:00"],
+        ["00:30", "02:30"],
+        ["02:00", "03:00"],
     ]
+
+
+def test_frame_has_gaps_at_missing_windows_and_splits_early_rows(opened: OpenedPage) -> None:
+    # The second window is longer than the others, like a day on which the clocks change.
+    columns = """{t: [0, 10, 21, 50], window_end: [10, 21, 31, 60], mean: [1, 2, 3, 4], duplicates: [0, 1, 0, 0],
+                  final: [true, true, true, false]}"""
+    frame = f"m.frameOf([{{key: ['a'], joined: 'a', columns: {columns}}}], {{time: 't', step_ms: 10}}, ['mean'])"
+    parts = "[f.x, f.duplicates, f.series[0].values.get('mean'), f.series[0].firstEarly]"
+    assert evaluate_in(opened, "chart/frame", f"((f) => {parts})({frame})") == [
+        [0, 10, 21, 31, 50],
+        [None, 1, None, None, None],
+        [1, 2, 3, None, 4],
+        4,
+    ]
+    series = "{firstEarly: 2, row: [0, 1, 2], columns: {final: [true, true, false]}}"
+    assert evaluate_in(opened, "chart/frame", f"m.split([1, 2, 3], {series}, 1)") == [[1, 2, None], [None, 2, 3]]
+
+
+def test_each_step_spans_its_window(opened: OpenedPage) -> None:
+    corners = "m.stepCorners([0, 10, 20, 30], [3, 4, null, 5], (i) => 10 * i + 10)"
+    assert evaluate_in(opened, "chart/steps", corners) == [[[0, 3], [10, 3], [10, 4], [20, 4]], [[30, 5], [40, 5]]]
+
+
+def test_rollups_without_rows_of_the_range_or_with_too_many_are_skipped(opened: OpenedPage) -> None:
+    expression = """(() => {
+      const day = 864e5, now = 1e4 * day;
+      const tables = [{step_ms: day / 24, retention_ms: 90 * day}, {step_ms: day}, {step_ms: 28 * day}];
+      const choose = ([i, from, to]) => m.chooseRollup(tables[i], tables, {from: now - from * day, to: now - to * day}, now);
+      return [[0, 7, 0], [0, 365, 0], [0, 3650, 0], [0, 107, 100], [1, 30, 0], [1, 2, 0]].map((c) => tables.indexOf(choose(c)));
+    })()"""
+    assert evaluate_in(opened, "resolution", expression) == [0, 1, 2, 1, 1, 0]
+
+
+def test_graph_has_no_overlapping_nodes_and_side_inputs_are_next_to_their_reader(opened: OpenedPage) -> None:
+    inputs = {"ext": "", "a": "ext", "b": "", "join": "a b", "hour": "join", "stores": "", "day": "hour stores"}
+    inputs |= {"latest": "a", "other": "", "total": "other"}
+    nodes = [{"id": name, "inputs": [{"node": node} for node in text.split()]} for name, text in inputs.items()]
+    places = evaluate_in(opened, "views/graph-layout", f"Object.fromEntries(m.layOut({nodes}))")
+    assert len({(place["column"], place["row"]) for place in places.values()}) == len(nodes)
+    assert {places[name]["column"] - places[node]["column"] for name in inputs for node in inputs[name].split()} == {1}
+
+
+def test_spreadsheets_get_the_same_texts_as_from_the_api(opened: OpenedPage) -> None:
+    texts = ["=1+1", " @x", "a;-b", 'x\n"+y', "\tz", "-1.5", "＝1", 'say "a, b"', "a-b", ""]
+    written = evaluate_in(opened, "export", f"m.spreadsheetCsv([{json.dumps([*texts, -2, None])}])")
+    assert list(csv.reader(io.StringIO(written))) == [[*escape_formulas(pa.array(texts)).to_pylist(), "-2", ""]]
 
 
 def test_live_rows_are_inserted_or_replace_their_window(opened: OpenedPage) -> None:
@@ -121,7 +162,7 @@ def test_live_rows_are_inserted_or_replace_their_window(opened: OpenedPage) -> N
 def test_live_rows_and_deletions_only_replace_older_versions(opened: OpenedPage) -> None:
     expression = """(() => {
       const columns = {t: [1000, 2000, 3000], mean: [1, 1, 1], generation: [0, 0, 0], source_offset: [5, 5, 5]};
-      const data = {time: 't', from: 0, to: 9000, series: [{joined: 'a', columns}]};
+      const data = {table: {time: 't', key: ['id'], parts: []}, from: 0, to: 9000, series: [{joined: 'a', columns}]};
       const row = (t, mean, source_offset) => ({id: 'a', t: new Date(t).toISOString(), mean, generation: 0, source_offset});
       const deletion = (t, offset) => ({...row(t, null, offset), [m.DELETED]: true});
       const live = [
@@ -130,7 +171,7 @@ def test_live_rows_and_deletions_only_replace_older_versions(opened: OpenedPage)
         deletion(3000, 4),
         deletion(4000, 7), row(4000, 4, 8),
       ];
-      for (const one of live) m.take(data, one, ['id']);
+      for (const one of live) m.take(data, one);
       return [columns.t, columns.mean];
     })()"""
     assert evaluate_in(opened, "series-data", expression) == [[1000, 3000, 4000], [2, 1, 4]]

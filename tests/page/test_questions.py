@@ -15,11 +15,13 @@ from support.fake_api import FakeApi
 from support.fake_rows import pipeline_view
 
 VIEWS = (
-    "/?view=sensors&key=sensor-0007,temperature&key=sensor-0008,humidity&span=24h",
-    "/?view=sensors&key=sensor-0007,temperature&table=sensor_minute&from=2026-03-01T12:00:00Z&to=2026-03-01T13:00:00Z",
-    "/?view=sites&site=plant-1",
-    "/?view=hashtags&network=bluesky&tag=fluvial",
-    "/?view=sessions",
+    "/?view=tables&table=sensor_minute&key=sensor-0007,temperature&key=sensor-0008,humidity&span=24h",
+    "/?view=tables&table=sensor_minute&key=sensor-0007,temperature&from=2026-03-01T12:00:00Z&to=2026-03-01T13:00:00Z",
+    "/?view=tables&table=sensor_hour&key=sensor-0007,temperature&span=5y",
+    "/?view=tables&table=site_day&key=plant-1",
+    "/?view=tables&table=hashtag_minute&key=bluesky,fluvial",
+    "/?view=tables&table=author_sessions",
+    "/?view=fleet&table=site_day",
     "/?view=pipeline",
     "/?view=alerts&rule=hot",
 )
@@ -43,8 +45,8 @@ def test_application_accepts_all_requests_of_the_page(opened: OpenedPage) -> Non
     for view in VIEWS:
         opened.go(view)
         opened.page.wait_for_load_state("load")
-        opened.page.locator("#view .taken, #view .ledger, #view .alerts").first.wait_for()
-    urls = sorted({url for url in opened.api.asked if not url.startswith("/v1/live")})
+        opened.page.locator("#view .taken:visible, #view .ledger, #view .alerts").first.wait_for()
+    urls = sorted({url for url in opened.api.asked if not url.startswith("/v1/live") and "cursor=" not in url})
     assert len(urls) > 12
     for url, response in application_responses(urls).items():
         # The reader in memory has fewer tables and columns than a deployment.

@@ -5,8 +5,8 @@ from playwright.sync_api import Route, expect
 
 from support.chromium import OpenedPage
 
-VIEWS = ("sensors", "sites", "hashtags", "sessions", "alerts")
-SENSOR = "/?view=sensors&key=sensor-0007,temperature"
+VIEWS = ("tables", "fleet", "alerts")
+SENSOR = "/?view=tables&table=sensor_minute&key=sensor-0007,temperature"
 PROBLEM = {
     "type": "about:blank",
     "title": "Cassandra does not answer",
@@ -35,9 +35,7 @@ def test_problem_is_shown_with_hint_and_retry_button(opened: OpenedPage, view: s
     opened.expected.append("503")
     paths = ("/v1/query", "/v1/series", "/v1/pipeline", "/v1/alerts")
     opened.api.failing = dict.fromkeys(paths, (503, PROBLEM))
-    address = SENSOR if view == "sensors" else f"/?view={view}"
-    address += "&author=author-001" if view == "sessions" else ""
-    opened.go(address)
+    opened.go(SENSOR if view == "tables" else f"/?view={view}")
     failed = opened.page.locator("#view .viewbody .state.failed")
     expect(failed).to_contain_text("Cassandra does not answer")
     expect(failed).to_contain_text("see fluvial doctor")
@@ -92,7 +90,7 @@ def test_unreachable_api_is_reported(opened: OpenedPage) -> None:
     opened.page.locator(".readout tbody tr").wait_for()
 
 
-@pytest.mark.parametrize("view", ["sensors", "sessions"])
+@pytest.mark.parametrize("view", ["tables", "tables&table=author_sessions"])
 def test_failed_list_of_series_is_not_shown_as_empty(opened: OpenedPage, view: str) -> None:
     opened.expected.append("503")
     opened.api.failing = {"/v1/series": (503, PROBLEM)}
@@ -102,6 +100,20 @@ def test_failed_list_of_series_is_not_shown_as_empty(opened: OpenedPage, view: s
     opened.api.failing = {}
     failed.get_by_role("button", name="Try again").click()
     opened.page.locator("#view .viewbody table tbody tr").first.wait_for()
+
+
+def test_unknown_table_offers_the_others(opened: OpenedPage) -> None:
+    opened.go("/?view=tables&table=<b>gone</b>")
+    expect(opened.page.locator(".state.failed")).to_contain_text("There is no table “<b>gone</b>”")
+    opened.page.locator("select[name=table]").select_option("sensor_hour")
+    opened.page.locator(".readout tbody tr").wait_for()
+
+
+def test_pipeline_is_shown_while_cassandra_is_down(opened: OpenedPage) -> None:
+    opened.expected.append("503")
+    opened.api.failing = {"/v1/tables": (503, PROBLEM)}
+    opened.go("/").locator("nav a", has_text="Pipeline").click()
+    expect(opened.page.locator(".node").first).to_be_visible()
 
 
 def test_empty_filter_result_shows_the_total_number_of_alerts(opened: OpenedPage) -> None:
@@ -121,13 +133,13 @@ def test_tables_are_reloaded_for_a_new_key(opened: OpenedPage) -> None:
     opened.go(SENSOR).locator(".readout tbody tr").wait_for()  # this page requests the tables without a key
     opened.page.evaluate("sessionStorage.setItem('fluvial-api-key', 'less')")
     opened.page.route("**/v1/tables", hide_tables)
-    opened.go(f"{SENSOR}&table=sensor_minute")
+    opened.go(SENSOR)
     opened.page.locator(".readout tbody tr").wait_for()
     opened.page.locator("#key").click()
     opened.page.locator("dialog").get_by_label("Key").fill("more")
     opened.page.keyboard.press("Enter")
-    opened.page.locator("nav a", has_text="Hashtags").click()
-    opened.page.locator(".trendgrid td a").first.wait_for()
+    opened.page.locator("select[name=table]").select_option("trending_hour")
+    opened.page.locator(".ranking td a").first.wait_for()
 
 
 def test_cached_data_are_discarded_with_the_key(opened: OpenedPage) -> None:

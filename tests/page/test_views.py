@@ -1,7 +1,7 @@
 """All views of the page in a real browser: content, contrast, links."""
 
 import pytest
-from playwright.sync_api import Route, ViewportSize, expect
+from playwright.sync_api import ViewportSize, expect
 
 from support.chromium import OpenedPage
 from support.fake_rows import MARKUP, pipeline_view
@@ -9,10 +9,12 @@ from support.page_layout import low_contrast_texts, overflow_px
 from support.waiting import until
 
 VIEWS = {
-    "sensors": ("/?view=sensors&key=sensor-0007,temperature", ".readout tbody tr"),
-    "sites": ("/?view=sites", ".tile .spark"),
-    "hashtags": ("/?view=hashtags", ".trendgrid td a"),
-    "sessions": ("/?view=sessions", ".sessions tbody tr"),
+    "sensors": ("/?view=tables&table=sensor_minute&key=sensor-0007,temperature", ".readout tbody tr"),
+    "sites": ("/?view=tables&table=site_day", ".parts tbody tr"),
+    "hashtags": ("/?view=tables&table=trending_hour", ".ranking td a"),
+    "sessions": ("/?view=tables&table=author_sessions", ".dayrows rect"),
+    "fleet": ("/?view=fleet&table=sensor_latest", ".fleet .spark"),
+    "sql": ("/?view=sql", ".state.empty"),
     "pipeline": ("/?view=pipeline", ".ledger tbody tr"),
     "alerts": ("/?view=alerts", ".alerts tbody tr"),
 }
@@ -27,66 +29,73 @@ def show(opened: OpenedPage, view: str) -> None:
 @pytest.mark.parametrize("view", VIEWS)
 def test_view_has_sufficient_contrast_and_fits_a_phone(opened: OpenedPage, view: str) -> None:
     show(opened, view)
-    expect(opened.page.locator(f"nav a[href='/?view={view}']")).to_have_attribute("aria-current", "page")
+    expect(opened.page.locator("nav a[aria-current=page]")).to_have_count(1)
     assert low_contrast_texts(opened.page) == []
     opened.page.emulate_media(color_scheme="dark")
     assert low_contrast_texts(opened.page) == []
     opened.page.set_viewport_size(PHONE)
-    opened.page.wait_for_function("document.documentElement.scrollWidth <= document.documentElement.clientWidth")
+    until(lambda: overflow_px(opened.page) == 0, 60, "the view fits")
     show(opened, view)
     assert overflow_px(opened.page) == 0
 
 
 def test_navigation_and_history(opened: OpenedPage) -> None:
     show(opened, "sensors")
-    for view, (_, shown) in VIEWS.items():
+    for view in ("fleet", "sql", "pipeline", "alerts"):
         opened.page.locator(f"nav a[href='/?view={view}']").click()
-        opened.page.locator(shown).first.wait_for()
+        opened.page.locator(VIEWS[view][1]).first.wait_for()
     opened.page.go_back()
     opened.page.locator(VIEWS["pipeline"][1]).first.wait_for()
     opened.page.go_forward()
     opened.page.locator(VIEWS["alerts"][1]).first.wait_for()
 
 
-def test_site_links_to_its_sensors(opened: OpenedPage) -> None:
+def test_only_what_runs_is_offered(opened: OpenedPage) -> None:
+    expect(opened.go("/").locator("nav a")).to_have_text(["Tables", "Fleet", "SQL", "Pipeline", "Alerts"])
+    opened.api.pipelines = "trending_hour"
+    page = opened.go("/")
+    expect(page.locator("nav a")).to_have_text(["Tables", "SQL", "Pipeline"])
+    expect(page.locator("select[name=table] option")).to_have_text(["hashtag_minute", "trending_hour"])
+
+
+def test_table_that_does_not_run_can_be_read_by_its_link(opened: OpenedPage) -> None:
+    opened.api.pipelines = "trending_hour"
+    show(opened, "sensors")
+    expect(opened.page.locator(".facts").last).to_contain_text("360 rows of sensor_minute (not declared)")
+
+
+@pytest.mark.parametrize(
+    ("former", "current"),
+    [
+        ("sensors&key=sensor-0007,humidity&span=1h", "sensor_minute&key=sensor-0007,humidity&span=1h"),
+        ("sites&site=plant-2", "site_day&key=plant-2"),
+        ("hashtags&network=bluesky&tag=fluvial", "hashtag_minute&key=bluesky,fluvial"),
+        ("sessions&author=author-003", "author_sessions&key=author-003"),
+    ],
+)
+def test_shared_links_to_former_views_work(opened: OpenedPage, former: str, current: str) -> None:
+    opened.go(f"/?view={former}").locator(".readout tbody tr").first.wait_for()
+    assert opened.page.url == f"{opened.api.url}/?view=tables&table={current}"
+
+
+def test_series_within_a_key_can_be_compared(opened: OpenedPage) -> None:
     show(opened, "sites")
-    opened.page.locator(".tile", has_text="sensor-0004").first.click()
-    expect(opened.page.locator("h1")).to_have_text("sensor-0004 · humidity")
-    assert "key=sensor-0004,humidity" in opened.page.url
-
-
-def test_sensors_of_a_site_are_requested_in_batches(opened: OpenedPage) -> None:
-    def queries() -> list[str]:
-        return [url for url in opened.api.asked if "table=sensor_minute" in url and url.startswith("/v1/query")]
-
-    show(opened, "sites")
-    until(lambda: any(url.count("key=") == 24 for url in queries()), 60, "a full batch is requested")
-    assert len(queries()) < 12
-    assert opened.page.locator(".tile").count() == 120
-
-
-def test_offline_device_does_not_determine_the_range_of_its_site(opened: OpenedPage) -> None:
-    def set_offline(route: Route) -> None:
-        response = route.fetch()
-        found = response.json()
-        for one in found["series"]:
-            if one["key"][0] in ("sensor-0000", "sensor-0002", "sensor-0004"):
-                one["last_seen"] = "2026-03-01T03:00:00Z"
-        route.fulfill(response=response, json=found)
-
-    opened.page.route("**/v1/series?table=sensor_minute*", set_offline)
-    show(opened, "sites")
-    expect(opened.page.locator(".facts")).to_contain_text("to 2026-03-01 13:00 UTC")
+    expect(opened.page.locator(".parts tbody tr")).to_have_count(120)
+    opened.page.get_by_role("link", name="plant-1 · sensor-0000 · humidity", exact=True).click()
+    opened.page.get_by_role("link", name="Add plant-1 · sensor-0004 · humidity").click()
+    expect(opened.page.locator(".readout tbody th")).to_contain_text(
+        ["sensor-0000 · humidity", "sensor-0004 · humidity"]
+    )
 
 
 def test_hashtag_with_markup_is_escaped(opened: OpenedPage) -> None:
     show(opened, "hashtags")
-    opened.page.locator(".trendgrid a", has_text="<img").first.click()
-    expect(opened.page.locator("h1")).to_have_text(f"#{MARKUP}")
-    expect(opened.page.locator("figcaption").first).to_contain_text(MARKUP)
+    opened.page.locator(".ranking a", has_text="<img").first.click()
+    expect(opened.page.locator("h1")).to_have_text(f"bluesky · {MARKUP}")
+    expect(opened.page.locator(".readout tbody th")).to_contain_text(MARKUP)
     assert opened.page.locator("img").count() == 0
     opened.page.reload()
-    expect(opened.page.locator("h1")).to_have_text(f"#{MARKUP}")
+    expect(opened.page.locator("h1")).to_have_text(f"bluesky · {MARKUP}")
 
 
 def test_unknown_view_is_reported(opened: OpenedPage) -> None:
@@ -110,18 +119,11 @@ def test_alerts_are_filtered_by_state(opened: OpenedPage) -> None:
     expect(opened.page.locator(".alerts tbody tr")).to_have_count(1)
 
 
-def test_session_has_a_bar_and_a_row(opened: OpenedPage) -> None:
+def test_each_session_has_a_bar(opened: OpenedPage) -> None:
     show(opened, "sessions")
-    rows = opened.page.locator(".sessions tbody tr").count()
-    assert rows > 5
-    assert opened.page.locator(".dayrows rect").count() >= rows
-    expect(opened.page.locator(".sessions tbody tr").first).to_contain_text("early")
-
-
-def test_click_on_an_author_mark_selects_the_author(opened: OpenedPage) -> None:
-    show(opened, "sessions")
-    opened.page.get_by_role("option", name="author-003").locator(".mark").click()
-    expect(opened.page.locator("h1")).to_have_text("author-003")
+    opened.page.get_by_text("Rows", exact=True).click()
+    expect(opened.page.locator(".rowlist tbody tr").first).to_contain_text("early")
+    assert opened.page.locator(".dayrows rect").count() >= opened.page.locator(".rowlist tbody tr").count() > 5
 
 
 def test_opened_details_stay_open_after_an_update(opened: OpenedPage) -> None:
@@ -135,10 +137,15 @@ def test_opened_details_stay_open_after_an_update(opened: OpenedPage) -> None:
     expect(opened.page.locator("summary", has_text="8 partitions")).to_be_focused()
 
 
-def test_pipeline_shows_all_stages_and_the_ledger(opened: OpenedPage) -> None:
+def test_pipeline_shows_the_graph_with_repairs_and_the_ledger(opened: OpenedPage) -> None:
     show(opened, "pipeline")
-    for stage in ("Event topics", "Worker", "Result topics", "Sink", "Cassandra"):
-        expect(opened.page.get_by_role("region", name=stage)).to_be_visible()
+    node = opened.page.locator(".node")
+    expect(node).to_have_count(2 + 11 + 1)
+    expect(node.filter(has_text="1 min, by sensor_id").locator(".tag")).to_have_text(
+        ["5 repairs pending", "worker 412 behind"]
+    )
+    expect(opened.page.locator("[data-name=trending_hour]")).to_contain_text("reads hashtag_minute")
+    expect(opened.page.locator("[data-name='iot.readings'] .tag").first).to_have_text("3 dead letters")
     expect(opened.page.locator(".ledger tbody tr").first).to_contain_text("588,655")
     expect(opened.page.locator(".verdict")).to_contain_text("the ledger adds up")
 
@@ -165,8 +172,7 @@ def test_unknown_lag_is_shown_as_unknown(opened: OpenedPage) -> None:
         group |= {"lag": 9, "lag_seconds": None}
     opened.page.route("**/v1/pipeline", lambda route: route.fulfill(json=view))
     opened.go("/?view=pipeline")
-    worker = opened.page.get_by_role("region", name="Worker")
-    expect(worker.locator("li", has_text="lag in time")).to_have_text("lag in time?")
+    expect(opened.page.locator(".servers")).to_contain_text("worker2 members, 27 records behind")
     expect(opened.page.locator(".facts", has_text="Unknown while Kafka is unavailable")).to_be_visible()
 
 

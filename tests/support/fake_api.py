@@ -14,9 +14,13 @@ from mimetypes import guess_type
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
+from fluvial import AlertRule, Declaration, Threshold
+from fluvial.api.declaration import describe_declaration
 from fluvial.page import HEADERS, INDEX, STATIC
 from fluvial.query import key_text
-from support.fake_rows import HOUR, NEWEST, TABLES, alert_rows, iso, pipeline_view, rows_of, series_of, time_of
+from fluvial.settings import settings_from
+from fluvial.stream_apps.loading import load_catalog
+from support.fake_rows import DAY, HOUR, NEWEST, TABLES, alert_rows, iso, pipeline_view, rows_of, series_of, time_of
 from support.http_server import Handler, http_server
 
 Params = dict[str, list[str]]
@@ -27,13 +31,19 @@ PAGE_ROWS = 10_000
 
 @dataclass
 class FakeApi:
-    """The URL, the received requests and the state of the API. ``failing`` maps paths to a (status, problem) response."""
+    """The URL, the received requests and the state of the API. ``failing`` maps paths to a (status, problem) response.
+
+    ``pipelines`` are the shipped ones that run. ``statements`` are the bodies posted to /v1/sql, which returns ``result``.
+    """
 
     url: str = ""
     asked: list[str] = field(default_factory=list)
     failing: dict[str, tuple[int, dict[str, Any]]] = field(default_factory=dict)
     key: str = ""
     empty: bool = False
+    pipelines: str = ""
+    statements: list[dict[str, Any]] = field(default_factory=list)
+    result: dict[str, Any] = field(default_factory=dict)
     live: list[str] = field(default_factory=list)
     stopping: threading.Event = field(default_factory=threading.Event)
 
@@ -61,7 +71,11 @@ def _handler(state: FakeApi) -> type[Handler]:
                 path = (STATIC / unquote(url.path.removeprefix("/static/"))).resolve()
                 self._file(path) if path.is_file() and path.is_relative_to(STATIC) else self._problem(404, "not found")
             else:
-                self._api(url.path, parse_qs(url.query))
+                self._api(url.path, parse_qs(url.query, keep_blank_values=True))
+
+        def do_POST(self) -> None:
+            state.statements.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
+            self._api(self.path, {})
 
         def _api(self, path: str, params: Params) -> None:
             state.asked.append(self.path)
@@ -121,6 +135,14 @@ def _tables(state: FakeApi, params: Params) -> Any:
     return {"tables": TABLES}
 
 
+@lru_cache
+def declaration_of(pipelines: str) -> Any:
+    """Return what the real API says about some shipped pipelines, raw readings and an alert rule."""
+    settings = settings_from({"worker.pipelines": pipelines, "sink.raw_readings": not pipelines})
+    rule = AlertRule("too-warm", "sensor_minute", Threshold(above=24), column="mean")
+    return describe_declaration(settings, load_catalog(settings, [Declaration(alerts=rule)])).model_dump(mode="json")
+
+
 @lru_cache(64)
 def _keys(table: str, prefix: str) -> list[list[str]]:
     return [key for key in series_of(table) if key_text(key).startswith(prefix)]
@@ -131,17 +153,15 @@ def _series(state: FakeApi, params: Params) -> Any:
     begin = int(params.get("cursor", ["0"])[0] or 0)
     keys = [] if state.empty else _keys(params["table"][0], prefix)
     page = keys[begin : begin + limit]
-    entries = [
-        {"key": k, "first_seen": iso(NEWEST - 86_400_000), "last_seen": iso(NEWEST // HOUR * HOUR)} for k in page
-    ]
+    last = NEWEST // DAY * DAY if params["table"] == ["site_day"] else NEWEST // HOUR * HOUR
+    entries = [{"key": k, "first_seen": iso(NEWEST // DAY * DAY - 400 * DAY), "last_seen": iso(last)} for k in page]
     return {"series": entries, "next": str(begin + limit) if begin + limit < len(keys) else None}
 
 
 def _query(state: FakeApi, params: Params) -> Any:
     table = params["table"][0]
+    params = {"from": [iso(0)], "to": [iso(2 * NEWEST)], **params}
     begin, end = _ms(params["from"][0]), _ms(params["to"][0])
-    if table == "sensor:auto":
-        table = "sensor_hour" if end - begin > 3 * 86_400_000 else "sensor_minute"
     keys = [[unquote(part) for part in key.split(",")] for key in params["key"]]
     newest_first = params.get("order", ["newest"])[0] == "newest"
     found: Rows = {tuple(key): [] if state.empty else rows_of(table, tuple(key), begin, end) for key in keys}
@@ -176,7 +196,7 @@ def _page(found: Rows, limit: int, begin: int) -> tuple[Rows, str | None]:
 
 
 def _columns(table: str, rows: list[dict[str, Any]], columns: list[str]) -> dict[str, list[Any]]:
-    names = columns or (list(rows[0]) if rows else [time_of(table)])
+    names = [time_of(table), *(columns or (rows[0] if rows else []))]
     return {name: [row[name] for row in rows] for name in names}
 
 
@@ -191,6 +211,8 @@ def _alerts(state: FakeApi, params: Params) -> Any:
 
 
 RESPONSES: dict[str, Callable[[FakeApi, Params], Any]] = {
+    "/v1/declaration": lambda state, params: declaration_of(state.pipelines),
+    "/v1/sql": lambda state, params: state.result,
     "/v1/tables": _tables,
     "/v1/series": _series,
     "/v1/query": _query,

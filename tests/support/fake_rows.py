@@ -16,6 +16,7 @@ SENSORS = 5_000
 METRICS = ("humidity", "temperature")
 MARKUP = "<img src=x onerror=alert(1)>"
 SITES = ("plant-1", "plant-2")
+ODD_SITES = {1: MARKUP, 2: '=HYPERLINK("x");+1'}
 
 Row = dict[str, Any]
 
@@ -25,9 +26,11 @@ def iso(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _table(name: str, key: str, bucket: str, columns: str, window_ms: int | None, time: str = "window_start") -> Row:
+def _table(
+    name: str, key: str, bucket: str | None, columns: str, window_ms: int | None, time: str = "window_start"
+) -> Row:
     kinds = {"window_start": "timestamp", "window_end": "timestamp", "event_time": "timestamp", "final": "boolean"}
-    kinds |= dict.fromkeys(key.split(), "text") | dict.fromkeys(["sensor_id", "metric", "unit"], "text")
+    kinds |= dict.fromkeys(key.split(), "text") | dict.fromkeys(["sensor_id", "metric", "unit", "site"], "text")
     kinds |= dict.fromkeys(["count", "distinct", "duplicates"], "bigint") | {"top": "list<text>"}
     kinds |= {"top_counts": "list<double>"}
     return {
@@ -50,6 +53,7 @@ TABLES = [
     _table("network_minute", "network", "day", "window_end count distinct duplicates final", MINUTE),
     _table("hashtag_minute", "network hashtag", "day", "window_end count distinct duplicates final", MINUTE),
     _table("trending_hour", "network", "month", "window_end sum top top_counts duplicates final", HOUR),
+    _table("sensor_latest", "sensor_id metric", None, "window_end value unit site duplicates final", None),
     _table("author_sessions", "author_id", "month", "window_end count duplicates final", None),
 ]
 
@@ -77,6 +81,8 @@ def rows_of(table: str, key: tuple[str, ...], begin: int, end: int) -> list[Row]
     """Return the rows in [begin, end) in ascending order, none newer than NEWEST."""
     if table == "author_sessions":
         return [r for r in _sessions(key) if begin <= r["window_start"] < end]
+    if table == "sensor_latest":
+        return [_latest(key)]
     if table == "site_day":
         return _site(key[0], begin, end)
     if table == "sensor_readings":
@@ -112,6 +118,17 @@ def _raw(key: Sequence[str], at: int) -> Row:
     row = {"sensor_id": key[0], "metric": key[1], "event_time": at, "event_id": str(at), "site": "plant-1"}
     unit = {"temperature": "°C", "humidity": "%"}[key[1]]
     return {**row, "value": _reading(key, at, MINUTE)["mean"], "unit": unit, "sequence": at // RAW_MS}
+
+
+def _latest(key: Sequence[str]) -> Row:
+    """Every thousandth sensor has been silent for a day."""
+    number = int(key[0].removeprefix("sensor-"))
+    at = NEWEST - (DAY if number % 1000 == 7 else number % 50 * 1000)
+    row = {**_window(at, 1), "sensor_id": key[0], "metric": key[1], "unit": _raw(key, at)["unit"]}
+    return row | {
+        "value": None if number == 3 else number % 977 - 0.5,
+        "site": ODD_SITES.get(number, SITES[number % 2]),
+    }
 
 
 def _site(site: str, begin: int, end: int) -> list[Row]:
@@ -200,7 +217,13 @@ def pipeline_view() -> Row:
         for i, (n, r) in enumerate(roles.items())
     ]
     counts = {"ticks": 120, "aggregated": 588_655, "duplicates": 5_740, "late": 5_605, "dead_lettered": 3}
-    ledger_counts = {"records": sum(counts.values()), **counts, "skipped": 0, "behind": 40, "adds_up": True}
+    ledger_counts = {"repaired": 5_600, "repair_pending": 5, "unrepairable": 0} | {
+        "records": sum(counts.values()),
+        **counts,
+        "skipped": 0,
+        "behind": 40,
+        "adds_up": True,
+    }
     return {
         "ok": True, "adds_up": True, "at": iso(NEWEST + MINUTE), "seconds_since_last": 3.0,
         "servers": [

@@ -1,7 +1,6 @@
 // Client of the API: returns JSON, or throws a Problem with the next step (RFC 9457).
 
 const KEY = "fluvial-api-key";
-let known = null;
 const forgetting = [];
 
 /** Call `forget` when the API key changes, so that data of one key are not shown to the next. */
@@ -24,7 +23,6 @@ export const apiKey = () => {
 };
 
 export function useApiKey(key) {
-  known = null;
   forgetting.forEach((forget) => forget());
   try {
     if (key) sessionStorage.setItem(KEY, key);
@@ -46,14 +44,16 @@ export function address(path, params = {}) {
   return text ? `${path}?${text}` : path;
 }
 
-/** Fetch with the API key, if there is one. Throws a Problem unless the request succeeds. */
-export async function ask(url, { accept = "application/json", signal, headers = {} } = {}) {
+/** Fetch with the API key, if there is one; with `json`, post it. Throws a Problem unless the request succeeds. */
+export async function ask(url, { accept = "application/json", signal, headers = {}, json } = {}) {
   const key = apiKey();
   const sent = { Accept: accept, ...headers };
   if (key) sent.Authorization = `Bearer ${key}`;
+  const request = json ? { method: "POST", body: JSON.stringify(json) } : {};
+  if (json) sent["Content-Type"] = "application/json";
   let response;
   try {
-    response = await fetch(url, { headers: sent, signal, cache: accept === "text/event-stream" ? "no-store" : "default" });
+    response = await fetch(url, { ...request, headers: sent, signal, cache: accept === "text/event-stream" ? "no-store" : "default" });
   } catch (error) {
     if (error.name === "AbortError") throw error;
     throw new Problem(0, "The API does not respond", `${location.origin} cannot be reached.`, "Check that `fluvial api` is running, then try again.");
@@ -67,21 +67,12 @@ async function problemOf(response) {
   const body = type.includes("json") ? await response.json().catch(() => ({})) : {};
   const title = body.title ?? (response.statusText || `Status ${response.status}`);
   const wait = response.headers.get("retry-after");
-  return new Problem(response.status, title, body.detail ?? "", body.next ?? (wait ? `Try again in ${wait} s.` : ""));
+  return Object.assign(new Problem(response.status, title, body.detail ?? "", body.next ?? (wait ? `Try again in ${wait} s.` : "")), { estimate: body.estimate });
 }
 
 export const getJson = async (path, params, signal) => (await ask(address(path, params), { signal })).json();
 
-/** Map from name to table, for all tables that the API key may read; requested once. */
-export async function tables(signal) {
-  if (!known) {
-    const { tables: list } = await getJson("/v1/tables", {}, signal);
-    known = new Map(list.map((table) => [table.name, table]));
-  }
-  return known;
-}
-
-const MAX_PAGES = 200;
+const MAX_PAGES = 100;
 
 /** Rows of many keys as columns: {table, series: [{key, columns}]}, combined from all pages. */
 export async function queryColumns(params, signal) {
@@ -92,9 +83,9 @@ export async function queryColumns(params, signal) {
     const part = await (await ask(url, { accept: "application/vnd.fluvial.columns+json", signal })).json();
     answer = answer ? joined(answer, part) : part;
     cursor = part.next;
-    if (!cursor) break;
+    if (!cursor) return answer;
   }
-  return answer;
+  throw new Problem(0, "Too many rows", `This range has too many rows of ${params.table} for a chart.`, "Choose a shorter range, fewer series or a coarser resolution.");
 }
 
 function joined(answer, part) {

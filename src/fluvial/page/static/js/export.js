@@ -5,7 +5,7 @@ import { h, replace, say } from "./dom.js";
 import { failed } from "./states.js";
 import { splitKey } from "./keys.js";
 
-const FORMATS = [["spreadsheet", "CSV", "csv"], ["arrow", "Arrow", "arrows"], ["ndjson", "NDJSON", "ndjson"]];
+export const FORMATS = [["spreadsheet", "CSV", "csv"], ["arrow", "Arrow", "arrows"], ["ndjson", "NDJSON", "ndjson"]];
 
 /** Quote a word for POSIX shells, if necessary. */
 export const quoted = (word) => (/^[\w@%+=:,./-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`);
@@ -16,10 +16,9 @@ export function takeAlong(params) {
   const urls = (format) => address("/v1/query", { ...params, format });
   const key = apiKey() ? `-H "Authorization: Bearer $FLUVIAL_KEY" ` : "";
   const curl = `curl ${key}${quoted(location.origin + urls("csv"))}`;
-  const files = FORMATS.map(([format, name, ending]) => download(urls(format), name, `${params.table.replace(":", "-")}.${ending}`, problem));
-  const lines = params.table.includes(":") ? [] : params.key.slice(0, 1).map((one) => queryLine(params, one));
-  const parquet = lines.map((line) => `${line} --format parquet --output ${params.table}.parquet`);
-  const copies = [["Copy curl", curl], ["Copy fluvial query", lines[0]], ["Copy for Parquet", parquet[0]]].filter(([, line]) => line);
+  const files = FORMATS.map(([format, name, ending]) => download(urls(format), name, `${params.table}.${ending}`, problem));
+  const query = queryLine(params);
+  const copies = [["Copy curl", curl], ["Copy fluvial query", query], ["Copy for Parquet", `${query} --format parquet --output ${quoted(`${params.table}.parquet`)}`]];
   return h(
     "footer",
     { class: "taken" },
@@ -29,8 +28,12 @@ export function takeAlong(params) {
   );
 }
 
-function queryLine({ table, from, to }, key) {
-  return ["fluvial", "query", table, ...splitKey(key), "--from", from, "--to", to].map(quoted).join(" ");
+function queryLine({ table, key: keys, from, to }) {
+  // As an argument, a key that begins with a hyphen would be read as an option.
+  const first = keys.slice(0, 1).flatMap(splitKey);
+  const isPlain = !first.some((part) => part.startsWith("-"));
+  const options = keys.slice(isPlain ? 1 : 0).map((key) => `--key=${key}`);
+  return ["fluvial", "query", table, ...(isPlain ? first : []), ...options, "--from", from, "--to", to].map(quoted).join(" ");
 }
 
 function copy(name, line) {
@@ -50,18 +53,35 @@ function copy(name, line) {
   return button;
 }
 
-function download(url, name, filename, problem) {
-  // A plain link streams to disk. With an API key, the page has to fetch the file.
-  if (!apiKey()) return h("a", { href: url, download: filename }, name);
+/** A link or button; `json` is the body of a POST. Problems are shown in the element `problem`. */
+export function download(url, name, filename, problem, json) {
+  // A plain link streams to disk. With an API key or a body, the page has to fetch the file.
+  if (!apiKey() && !json) return h("a", { href: url, download: filename }, name);
   const fetchIt = async () => {
     try {
-      const blob = await (await ask(url, { accept: "*/*" })).blob();
-      const href = URL.createObjectURL(blob);
-      h("a", { href, download: filename }).click();
-      setTimeout(() => URL.revokeObjectURL(href), 10_000);
+      save(await (await ask(url, { accept: "*/*", json })).blob(), filename);
     } catch (error) {
       replace(problem, failed(error, fetchIt));
     }
   };
   return h("button", { type: "button", onclick: fetchIt }, name);
+}
+
+export function save(blob, filename) {
+  const href = URL.createObjectURL(blob);
+  h("a", { href, download: filename }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 10_000);
+}
+
+/** CSV for spreadsheets, like that of the API: a text that could be a formula begins with an apostrophe. */
+export function spreadsheetCsv(rows) {
+  const field = (value) => {
+    if (value === null || value === undefined) return "";
+    if (typeof value === "number" || typeof value === "boolean") return String(value);
+    const text = typeof value === "string" ? value : JSON.stringify(value);
+    // Where semicolons separate cells, spreadsheets also split quoted texts.
+    const safe = text.replace(/(^|[;\t\r\n])([\s\0"]*)([=+\-@＝＋－＠])/g, "$1$2'$3").replace(/^[\t\r\0]/, "'$&");
+    return `"${(/^[+-]?\d+([.,]\d+)?(e[+-]?\d+)?$/i.test(text) ? text : safe).replaceAll('"', '""')}"`;
+  };
+  return rows.map((row) => `${row.map(field).join(",")}\n`).join("");
 }

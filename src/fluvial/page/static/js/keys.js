@@ -8,4 +8,4 @@ export const splitKey = (text) =>
   text.split(",").map((part) => part.replaceAll(/%2c/gi, ",").replaceAll("%25", "%"));
 
 /** The key as shown to users. */
-export const keyLabel = (parts) => parts.join(" · ");
+export const keyLabel = (parts) => (parts.length ? parts.map((part) => part || "(empty)").join(" · ") : "total");

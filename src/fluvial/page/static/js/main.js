@@ -1,61 +1,65 @@
-// Starts the page: navigation, clock, theme, API key; and mounts the view in the URL.
+// Starts the page: navigation, clock, time zone, theme, API key; and mounts the view in the URL.
 
 import { apiKey, useApiKey } from "./api.js";
 import { entitle, h, refresh, replace } from "./dom.js";
+import { formerAddress } from "./former-addresses.js";
 import { askForKey } from "./key-dialog.js";
-import { link, startRouter } from "./router.js";
+import { FIRST_VIEW, here, link, settle, startRouter } from "./router.js";
 import { empty } from "./states.js";
+import { declaration } from "./tables.js";
 import { startTheme } from "./theme.js";
 import { clockTime } from "./time.js";
 import * as alerts from "./views/alerts.js";
-import * as hashtags from "./views/hashtags.js";
+import * as fleet from "./views/fleet.js";
 import * as pipeline from "./views/pipeline.js";
-import * as sensors from "./views/sensors.js";
-import * as sessions from "./views/sessions.js";
-import * as sites from "./views/sites.js";
+import * as sql from "./views/sql.js";
+import * as tables from "./views/tables.js";
+import { startZoneChoice } from "./zone-choice.js";
 
-const VIEWS = { sensors, sites, hashtags, sessions, pipeline, alerts };
+/** A view has `title`, `isOffered(declaration)`, and `mount(root)`, which returns `{update(params), unmount()}`. */
+const VIEWS = { tables, fleet, sql, pipeline, alerts };
 const root = document.getElementById("view");
 let current = null;
 
-/** A view is `title` and `mount(root, context)`, which returns `{update(params), unmount()}`. */
 function show({ view, params }) {
+  const former = formerAddress(view, params);
+  if (former) {
+    settle(link("tables", former));
+    return;
+  }
   if (current?.name === view) {
     current.mounted.update(params);
     return;
   }
   current?.mounted.unmount();
   replace(root);
-  root.className = `view-${view in VIEWS ? view : "unknown"}`;
   const module = Object.hasOwn(VIEWS, view) ? VIEWS[view] : null;
+  root.className = `view-${module ? view : "unknown"}`;
   entitle(module?.title ?? "Unknown view");
-  markNav(view);
   const mounted = module ? module.mount(root) : unknown(view);
   current = { name: view, mounted };
+  showTabs();
   mounted.update(params);
 }
 
 function unknown(view) {
-  replace(root, empty("Unknown view", `There is no view “${view}”.`, h("a", { href: link("sensors") }, "Show sensors")));
+  replace(root, empty("Unknown view", `There is no view “${view}”.`, h("a", { href: link(FIRST_VIEW) }, "Show the tables")));
   return { update() {}, unmount() {} };
 }
 
-function markNav(view) {
-  refresh(
-    document.getElementById("nav"),
-    Object.entries(VIEWS).map(([name, module]) =>
-      h("a", { href: link(name), "aria-current": name === view ? "page" : null }, module.title),
-    ),
-  );
+/** Offer the views that have something to show. If that is unknown, offer all: each of them reports the problem. */
+async function showTabs() {
+  const declared = await declaration().catch(() => null);
+  const offered = Object.entries(VIEWS).filter(([name, module]) => !declared || name === current.name || module.isOffered(declared));
+  refresh(document.getElementById("nav"), offered.map(([name, module]) => h("a", { href: link(name), "aria-current": name === current.name ? "page" : null }, module.title)));
+  offerZones(declared?.tables.map((table) => table.zone).filter(Boolean) ?? []);
 }
 
 function again() {
   current?.mounted.unmount();
   current = null;
-  const params = new URLSearchParams(location.search);
-  const view = params.get("view") ?? "sensors";
-  params.delete("view");
-  show({ view, params });
+  tick();
+  show(here());
 }
 
 function startKey() {
@@ -78,16 +82,13 @@ function startKey() {
   mark();
 }
 
-function startClock() {
-  const clock = document.getElementById("clock");
-  const tick = () => {
-    clock.textContent = `${clockTime(Date.now())} UTC`;
-  };
-  setInterval(tick, 1000);
-  tick();
+function tick() {
+  document.getElementById("clock").textContent = clockTime(Date.now());
 }
 
+const offerZones = startZoneChoice(document.getElementById("zone"), again);
 startTheme(document.getElementById("theme"));
-startClock();
+setInterval(tick, 1000);
+tick();
 startKey();
 startRouter(show);

@@ -28,7 +28,7 @@ export class Picker {
     this.count = h("p", { class: "count", role: "status" });
     this.search = h("input", {
       type: "search",
-      placeholder: "Find by prefix",
+      placeholder: `Find ${label}`,
       "aria-label": `${label}: find by prefix`,
       spellcheck: "false",
       autocomplete: "off",
@@ -128,7 +128,7 @@ export class Picker {
         },
       },
       mark,
-      h("span", { class: "name", title: keyLabel(item.key) }, item.key[0]),
+      h("span", { class: "name", title: keyLabel(item.key) }, keyLabel(item.key.slice(0, 1))),
       h("span", { class: "rest" }, item.key.slice(1).join(" · ")),
     );
   }
@@ -150,10 +150,6 @@ export class Picker {
   }
 
   toggle(item) {
-    if (this.most === 1) {
-      this.only(item);
-      return;
-    }
     const has = this.chosen.includes(item.joined);
     if (!has && this.chosen.length >= this.most) {
       const full = `At most ${this.most} ${this.noun} at a time: remove one first`;

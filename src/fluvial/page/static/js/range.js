@@ -2,18 +2,19 @@
 
 import { h } from "./dom.js";
 import { changed, go, here } from "./router.js";
-import { DAY, HOUR, MINUTE, SECOND, duration, instant, parseInstant, parseSpan, rfc3339 } from "./time.js";
+import { HOUR, MINUTE, SECOND, YEAR, fromWall, instant, parseInstant, parseSpan, rfc3339, spanLabel, zone } from "./time.js";
 
 const SHORTEST = 10 * 1000;
-const LONGEST = 27 * 365 * DAY;
+const LONGEST = 27 * YEAR;
 
-/** The time range in the URL: {span} or {from, to}; `fallback` is a span such as "1h". */
+/** The time range in the URL: {from, to} or {span, text, isDefault}; `fallback` is a span such as "1h". The span of "all" is Infinity. */
 export function rangeOf(params, fallback) {
   const from = parseInstant(params.get("from"));
   const to = parseInstant(params.get("to"));
   if (from !== null && to !== null && from < to) return { from, to };
-  const text = parseSpan(params.get("span")) ? params.get("span") : fallback;
-  return { span: parseSpan(text), text };
+  const text = params.get("span");
+  if (text === "all") return { span: Infinity, text };
+  return parseSpan(text) ? { span: Math.min(LONGEST, parseSpan(text)), text } : { span: parseSpan(fallback), text: fallback, isDefault: true };
 }
 
 /** Show [from, to), within the allowed lengths and rounded to full seconds or minutes. */
@@ -40,7 +41,7 @@ export function rangeBar({ range, shown, presets }) {
   const button = (text, label, change) =>
     h("button", { type: "button", title: label, "aria-label": label, disabled: !shown, onclick: () => shifted(shown, change) }, text);
   const presetLinks = presets.map((text) =>
-    h("a", { href: changed({ span: text, from: null, to: null }), class: "choice", "aria-current": range.text === text ? "true" : null, title: `The newest ${duration(parseSpan(text))}` }, text.replace(/\D/, (unit) => ` ${unit === "m" ? "min" : unit}`)),
+    h("a", { href: changed({ span: text, from: null, to: null }), class: "choice", "aria-current": range.text === text ? "true" : null, title: text === "all" ? "All rows" : `The newest ${spanLabel(text)}` }, text === "all" ? "All" : spanLabel(text)),
   );
   return h(
     "div",
@@ -59,19 +60,19 @@ export function renewBounds(element, shown) {
 }
 
 function exact(shown) {
-  const field = (name, value) => h("input", { class: "instant", type: "text", name, "aria-label": `${name}, UTC`, value: value === undefined ? "" : instant(value), placeholder: "2026-03-01 12:00", size: 16, autocomplete: "off", spellcheck: "false" });
+  const field = (name, value) => h("input", { class: "instant", type: "text", name, "aria-label": `${name}, ${zone()}`, value: value === undefined ? "" : instant(value), placeholder: "2026-03-01 12:00", size: 16, autocomplete: "off", spellcheck: "false" });
   const from = field("from", shown?.from);
   const to = field("to", shown?.to);
   const use = (event) => {
     event.preventDefault();
-    const [begin, end] = [parseInstant(from.value), parseInstant(to.value)];
-    from.setCustomValidity(begin === null ? "Use the format 2026-03-01 12:00 (UTC)" : "");
-    to.setCustomValidity(end === null ? "Use the format 2026-03-01 12:00 (UTC)" : begin !== null && end <= begin ? "The end must be after the start" : "");
+    const [begin, end] = [from, to].map(({ value }) => parseInstant(value, fromWall));
+    from.setCustomValidity(begin === null ? "Use the format 2026-03-01 12:00" : "");
+    to.setCustomValidity(end === null ? "Use the format 2026-03-01 12:00" : begin !== null && end <= begin ? "The end must be after the start" : "");
     if (event.target.reportValidity()) goTo(begin, end);
   };
   const edit = (event) => {
     event.target.setCustomValidity("");
     event.currentTarget.dataset.edited = "";
   };
-  return h("form", { class: "exact", onsubmit: use, oninput: edit, novalidate: true, "aria-label": "Exact range" }, from, h("span", { "aria-hidden": "true" }, "–"), to, h("span", { class: "unit" }, "UTC"), h("button", { type: "submit" }, "Show"));
+  return h("form", { class: "exact", onsubmit: use, oninput: edit, novalidate: true, "aria-label": "Exact range" }, from, h("span", { "aria-hidden": "true" }, "–"), to, h("button", { type: "submit" }, "Show"));
 }

@@ -1,9 +1,9 @@
-// The URL contains the state of the view: /?view=sensors&key=a,b&span=6h. Handles back, forward, links and reloads.
+// The URL contains the state of the view: /?view=tables&table=t&key=a,b&span=6h. Handles back, forward, links and reloads.
 
 const listeners = new Set();
-export const FIRST_VIEW = "sensors";
-// Readings without a site have the site "".
-const MAY_BE_EMPTY = "site";
+export const FIRST_VIEW = "tables";
+// The empty text is a key too, such as the site of readings that have none.
+const MAY_BE_EMPTY = "key";
 
 /** @returns {{view: string, params: URLSearchParams}} the view in the URL */
 export function here() {

@@ -37,7 +37,7 @@ export function failed(problem, again) {
     "div",
     { class: "state failed", role: "alert" },
     h("h2", {}, known ? problem.title : "Error in the page", status ? h("small", {}, status) : null),
-    problem.message && problem.message !== problem.title ? h("p", {}, problem.message) : null,
+    problem.message && problem.message !== problem.title ? h("p", { class: problem.message.includes("\n") ? "lines" : null }, problem.message) : null,
     problem.hint ? h("p", { class: "hint" }, problem.hint) : null,
     h("p", { class: "next" }, again ? h("button", { type: "button", onclick: again }, "Try again") : null),
   );

@@ -1,40 +1,74 @@
-// Durations and times in milliseconds; all texts are UTC.
+// Durations and times in milliseconds. URLs and requests have UTC; what users read and enter is in the chosen zone.
 
 export const SECOND = 1000;
 export const MINUTE = 60 * SECOND;
 export const HOUR = 60 * MINUTE;
 export const DAY = 24 * HOUR;
-const UNIT = { s: SECOND, m: MINUTE, h: HOUR, d: DAY, w: 7 * DAY };
+export const YEAR = 365 * DAY;
+const UNIT = { s: SECOND, m: MINUTE, h: HOUR, d: DAY, w: 7 * DAY, y: YEAR };
+
+let zoneName = "UTC";
+let offsetFormat = null;
+
+/** The IANA name of the zone in which times are shown. */
+export const zone = () => zoneName;
+
+/** Throws a RangeError if the browser does not know the zone. */
+export function useZone(name) {
+  offsetFormat = name === "UTC" ? null : new Intl.DateTimeFormat("en-GB", { timeZone: name, timeZoneName: "longOffset" });
+  zoneName = name;
+}
+
+function offsetAt(ms) {
+  const parts = offsetFormat && /GMT([+−-])(\d\d):(\d\d)(?::(\d\d))?/.exec(offsetFormat.format(ms));
+  return parts ? (parts[1] === "+" ? 1 : -1) * (parts[2] * HOUR + parts[3] * MINUTE + (parts[4] ?? 0) * SECOND) : 0;
+}
+
+/** The time whose UTC fields are what a clock in the zone shows. */
+export const toWall = (ms) => ms + offsetAt(ms);
+
+/** The reverse of `toWall`. Of a repeated hour it takes the first; a skipped one moves forward. */
+export function fromWall(wall) {
+  const [before, after] = [wall - DAY, wall + DAY].map((near) => wall - offsetAt(near));
+  return toWall(before) === wall || toWall(after) !== wall ? before : after;
+}
 
 /** "6h" → milliseconds, null if invalid. */
 export function parseSpan(text) {
-  const found = /^(\d{1,6})([smhdw])$/.exec(text ?? "");
-  return found && Number(found[1]) > 0 ? Number(found[1]) * UNIT[found[2]] : null;
+  const parts = /^(\d{1,6})([smhdwy])$/.exec(text ?? "");
+  return parts && Number(parts[1]) > 0 ? Number(parts[1]) * UNIT[parts[2]] : null;
 }
+
+/** "15m" → "15 min". */
+export const spanLabel = (text) => text.replace(/\D/, (unit) => ` ${unit === "m" ? "min" : unit}`);
 
 /** RFC 3339, for URLs and the API; whole seconds have no fraction. */
 export const rfc3339 = (ms) => new Date(ms).toISOString().replace(".000Z", "Z");
 
-/** RFC 3339 or "2026-03-01", "2026-03-01 12:00": UTC unless it has a time zone. null if invalid. */
-export function parseInstant(text) {
-  const found = /^(\d{4}-\d{2}-\d{2})(?:[T ](\d{2}:\d{2}(?::\d{2}(?:\.\d{1,9})?)?)?)?\s*(Z|UTC|[+-]\d{2}:\d{2})?$/i.exec((text ?? "").trim());
-  if (!found) return null;
-  const zone = !found[3] || /^(z|utc)$/i.test(found[3]) ? "Z" : found[3];
-  const ms = Date.parse(`${found[1]}T${found[2] ?? "00:00"}${zone}`);
-  return Number.isNaN(ms) ? null : ms;
+/** RFC 3339 or "2026-03-01", "2026-03-01 12:00"; null if invalid. `locate` converts a time without a zone; by default it is UTC. */
+export function parseInstant(text, locate = (ms) => ms) {
+  const parts = /^(\d{4}-\d{2}-\d{2})(?:[T ](\d{2}:\d{2}(?::\d{2}(?:\.\d{1,9})?)?)?)?\s*(Z|UTC|[+-]\d{2}:\d{2})?$/i.exec((text ?? "").trim());
+  if (!parts) return null;
+  const offset = !parts[3] || /^(z|utc)$/i.test(parts[3]) ? "Z" : parts[3];
+  const ms = Date.parse(`${parts[1]}T${parts[2] ?? "00:00"}${offset}`);
+  if (Number.isNaN(ms)) return null;
+  return parts[3] ? ms : locate(ms);
 }
 
 /** Epoch milliseconds of a time from the API, which is RFC 3339 or milliseconds; NaN without one. */
 export const millis = (time) => (typeof time === "number" ? time : Date.parse(time));
 
-/** "2026-03-01 12:00:07", without seconds if they are zero; the caller adds "UTC". */
+/** "2026-03-01 12:00:07", without seconds if they are zero; the caller adds the zone. */
 export function instant(ms) {
-  const text = new Date(ms).toISOString();
-  if (ms % MINUTE === 0) return `${text.slice(0, 10)} ${text.slice(11, 16)}`;
-  return `${text.slice(0, 10)} ${text.slice(11, ms % SECOND === 0 ? 19 : 23)}`;
+  const wall = toWall(ms);
+  const [date, clock] = new Date(wall).toISOString().split("T");
+  return `${date} ${clock.slice(0, wall % MINUTE === 0 ? 5 : wall % SECOND === 0 ? 8 : 12)}`;
 }
 
-export const clockTime = (ms) => new Date(ms).toISOString().slice(11, 19);
+/** "2026-03-01 12:00 – 13:00 UTC"; the end has its date if the period is a day or longer. */
+export const period = (from, to) => `${instant(from)} – ${to - from < 23 * HOUR ? instant(to).slice(11) : instant(to)} ${zoneName}`;
+
+export const clockTime = (ms) => new Date(toWall(ms)).toISOString().slice(11, 19);
 
 /** A duration in its two largest units: "3 d 4 h", "1 h 5 min", "12 s". */
 export function duration(ms) {

@@ -1,13 +1,13 @@
-// Axes: UTC labels with the date only where it changes, values with real minus signs, widths that fit the labels.
+// Axes: times with the date only where it changes, values with real minus signs, widths that fit the labels.
 
 import { number } from "../format.js";
 import { token } from "../theme.js";
-import { DAY, MINUTE, SECOND } from "../time.js";
+import { DAY, MINUTE, SECOND, toWall, zone } from "../time.js";
 
 const FONT = () => `11px ${token("font")}`;
 const MONTHS = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 
-export const utcDate = (ms) => uPlot.tzDate(new Date(ms), "Etc/UTC");
+export const zonedDate = (ms) => uPlot.tzDate(new Date(ms), zone() === "UTC" ? "Etc/UTC" : zone());
 
 const day = (date) => `${date.getUTCDate()} ${MONTHS[date.getUTCMonth()]}`;
 
@@ -16,12 +16,14 @@ export function timeLabels(splits, increment) {
   let before = null;
   return splits.map((ms) => {
     if (ms === null) return null;
-    const date = new Date(ms);
+    const date = new Date(toWall(ms));
     const text = date.toISOString();
     const first = before === null;
     const newDay = first || before !== text.slice(0, 10);
     const newYear = first || before.slice(0, 4) !== text.slice(0, 4);
     before = text.slice(0, 10);
+    if (increment >= 365 * DAY) return text.slice(0, 4);
+    if (increment >= 28 * DAY) return MONTHS[date.getUTCMonth()] + (newYear ? `\n${date.getUTCFullYear()}` : "");
     if (increment >= DAY) return newYear ? `${day(date)}\n${date.getUTCFullYear()}` : day(date);
     const clock = increment >= MINUTE ? text.slice(11, 16) : increment >= SECOND ? text.slice(11, 19) : text.slice(11, 23);
     return newDay ? `${clock}\n${day(date)}${newYear ? ` ${date.getUTCFullYear()}` : ""}` : clock;

@@ -2,10 +2,10 @@
 
 import { h } from "../dom.js";
 import { onTheme, token } from "../theme.js";
-import { timeAxis, utcDate, valueAxis } from "./axes.js";
+import { timeAxis, zonedDate } from "./axes.js";
 
 /**
- * `draw()` returns {data, series, bands, shape}; `options`: height, label, timeLabels, yAxis or fit, yRange, sync, onZoom(from, to),
+ * `draw()` returns {data, series, bands, shape}; `options`: height, label, timeLabels, yAxis(), yRange, sync, onZoom(from, to),
  * onCursor(index | null), onShift({move, zoom}).
  */
 export class Plot {
@@ -24,9 +24,10 @@ export class Plot {
     const drawn = draw();
     this.data = drawn.data;
     if (this.u && !rebuild && drawn.shape === this.shape) {
-      // uPlot keeps the functions of the bands, which use the new data.
+      // These functions refer to the data.
       this.u.series.forEach((series, i) => {
         if (drawn.series[i].points?.filter) series.points.filter = drawn.series[i].points.filter;
+        if (drawn.series[i].paths) series.paths = drawn.series[i].paths;
       });
       this.u.setData(drawn.data, false);
       this.u.setScale("x", { min: range.from, max: range.to });
@@ -38,12 +39,12 @@ export class Plot {
   }
 
   settings({ series, bands }) {
-    const { height, timeLabels = true, yAxis, fit, yRange, sync, onZoom, onCursor } = this.options;
+    const { height, timeLabels = true, yAxis, yRange, sync, onZoom, onCursor } = this.options;
     return {
       width: this.element.clientWidth,
       height,
       ms: 1,
-      tzDate: utcDate,
+      tzDate: zonedDate,
       padding: [8, 22, 0, 0],
       legend: { show: false },
       cursor: {
@@ -58,7 +59,7 @@ export class Plot {
         x: { time: true, range: () => [this.range.from, this.range.to] },
         y: { range: yRange ?? ((u, low, high) => padded(low, high)) },
       },
-      axes: [timeAxis(timeLabels), yAxis ?? valueAxis(undefined, fit)],
+      axes: [timeAxis(timeLabels), yAxis()],
       series,
       bands,
       hooks: {
@@ -123,5 +124,5 @@ function padded(low, high) {
   return [low - air, high + air];
 }
 
-/** A scale from zero, for counts. */
-export const fromZero = (u, low, high) => [0, high > 0 ? high * 1.12 : 1];
+/** A scale that includes zero, for counts and sums. */
+export const withZero = (u, low, high) => (low || high ? [Math.min(0, low * 1.12), Math.max(0, high * 1.12)] : [0, 1]);

@@ -4,13 +4,16 @@ import { getJson } from "../api.js";
 import { h, renew, replace } from "../dom.js";
 import { number, plural } from "../format.js";
 import { joinKey, keyLabel, splitKey } from "../keys.js";
-import { changed, go, link } from "../router.js";
+import { changed } from "../router.js";
 import { rangeBar, rangeOf } from "../range.js";
 import { empty, failed, waiting } from "../states.js";
-import { HOUR, MINUTE, duration, instant, rfc3339 } from "../time.js";
+import { hasHistory, tables } from "../tables.js";
+import { HOUR, MINUTE, YEAR, duration, instant, rfc3339, zone } from "../time.js";
+import { select, tableLink } from "./table-choices.js";
 
 export const title = "Alerts";
-const PRESETS = ["24h", "7d", "30d", "365d"];
+export const isOffered = ({ rules }) => rules.length > 0;
+const PRESETS = ["24h", "7d", "30d", "1y"];
 const MOST = 1000;
 
 export function mount(root) {
@@ -36,23 +39,24 @@ export function mount(root) {
   async function show(params, signal) {
     const range = rangeOf(params, "30d");
     const to = range.to ?? (await newest(signal));
-    const from = range.from ?? to - range.span;
+    const from = range.from ?? to - Math.min(range.span, YEAR);
     const rule = params.get("rule");
     const state = params.get("state");
     const answer = await getJson("/v1/alerts", { from: rfc3339(from), to: rfc3339(to), rule, key: params.get("key"), limit: MOST }, signal);
+    const known = await tables();
     if (signal.aborted) return;
     const all = answer.alerts.map((row) => ({ ...row, at: Date.parse(row.window_start), end: Date.parse(row.window_end) }));
     const rows = all.filter((row) => !state || row.state === state).sort((a, b) => b.at - a.at);
     const rules = [...new Set([...all.map((row) => row.rule), ...(rule ? [rule] : [])])].sort();
     drawHead({ range, from, to, rule, state, rules });
     const most = all.length < MOST ? "" : `; only the newest ${MOST} of this range are included`;
-    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} UTC; times are those of the events${most}`));
-    else replace(body, empty("No alerts in this range", all.length ? `Of ${plural(all.length, "alert")} from ${instant(from)} to ${instant(to)} UTC none is ${state}${most}.` : `There are no alerts from ${instant(from)} to ${instant(to)} UTC.`, h("a", { class: "button", href: changed({ span: "365d", from: null, to: null, rule: null, state: null }) }, "Show a whole year")));
+    if (rows.length) replace(body, h("div", { class: "scroll" }, table(rows, known)), h("p", { class: "facts" }, `${plural(rows.length, "alert")}, ${rows.filter((r) => r.state === "firing").length} firing, ${instant(from)} – ${instant(to)} ${zone()}; times are those of the events${most}`));
+    else replace(body, empty("No alerts in this range", all.length ? `Of ${plural(all.length, "alert")} from ${instant(from)} to ${instant(to)} ${zone()} none is ${state}${most}.` : `There are no alerts from ${instant(from)} to ${instant(to)} ${zone()}.`, h("a", { class: "button", href: changed({ span: "1y", from: null, to: null, rule: null, state: null }) }, "Show a whole year")));
   }
 
   function drawHead({ range, from, to, rule, state, rules }) {
-    const select = (label, name, now, values) => h("label", { class: "field" }, label, h("select", { name, onchange: (e) => go(changed({ [name]: e.target.value })) }, h("option", { value: "", selected: !now }, "all"), values.map((v) => h("option", { value: v, selected: v === now }, v))));
-    renew(head, h("div", { class: "titleline" }, h("h1", {}, "Alerts")), h("div", { class: "toolbar" }, rangeBar({ range, shown: { from, to }, presets: PRESETS }), select("Rule", "rule", rule, rules), select("State", "state", state, ["firing", "resolved", "withdrawn"])));
+    const filter = (label, name, now, values) => select(label, name, now ?? "", [["", "all"], ...values.map((value) => [value, value])]);
+    renew(head, h("div", { class: "titleline" }, h("h1", {}, "Alerts")), h("div", { class: "toolbar" }, rangeBar({ range, shown: { from, to }, presets: PRESETS }), filter("Rule", "rule", rule, rules), filter("State", "state", state, ["firing", "resolved", "withdrawn"])));
   }
 
   return { update, unmount: () => asking?.abort() };
@@ -71,16 +75,16 @@ async function newest(signal) {
   }
 }
 
-function table(rows) {
+function table(rows, known) {
   return h(
     "table",
     { class: "alerts" },
-    h("thead", {}, h("tr", {}, ["State", "Rule", "Series", "Window (UTC)"].map((t) => h("th", { scope: "col" }, t)), ["Measure", "Bound", "Peak"].map((t) => h("th", { scope: "col", class: "n" }, t)), h("th", { scope: "col" }, "Resolved at (UTC)"))),
-    h("tbody", {}, rows.map(row)),
+    h("thead", {}, h("tr", {}, ["State", "Rule", "Series", `Window (${zone()})`].map((t) => h("th", { scope: "col" }, t)), ["Measure", "Bound", "Peak"].map((t) => h("th", { scope: "col", class: "n" }, t)), h("th", { scope: "col" }, "Resolved at"))),
+    h("tbody", {}, rows.map((alert) => row(alert, known))),
   );
 }
 
-function row(alert) {
+function row(alert, known) {
   const length = alert.end - alert.at;
   const over = Date.parse(alert.resolved_at);
   // Alerts on silence have no measure; their values are seconds.
@@ -90,7 +94,7 @@ function row(alert) {
     {},
     h("td", {}, h("span", { class: `tag ${alert.state}` }, alert.state), alert.severity ? h("small", { class: "unit" }, ` ${alert.severity}`) : null),
     h("td", {}, alert.rule),
-    h("td", {}, h("a", { href: chartOf(alert) }, keyLabel(splitKey(alert.key)))),
+    h("td", {}, h("a", { href: chartOf(alert, known) }, keyLabel(alert.key ? splitKey(alert.key) : []))),
     h("td", {}, instant(alert.at), h("small", { class: "unit" }, ` ${duration(length)}`)),
     h("td", { class: "n main" }, `${alert.measure || "silence"} ${figure(alert.value)}`),
     h("td", { class: "n" }, figure(alert.bound)),
@@ -100,16 +104,16 @@ function row(alert) {
 }
 
 /** The chart of the alert's series around its window. */
-function chartOf({ key, pipeline, at, end, resolved_at: resolved }) {
+function chartOf({ key, pipeline, at, end, resolved_at: resolved }, known) {
   const around = Math.max(HOUR, (end - at) * 30);
   // Rounded to minutes for readable URLs; a silence can start at any millisecond.
   const even = (ms) => rfc3339(Math.round(ms / MINUTE) * MINUTE);
   const from = even(at - around);
   const to = even(Math.max(end, Date.parse(resolved) || 0) + around / 2);
-  const parts = splitKey(key);
-  if (pipeline?.startsWith("hashtag_")) return link("hashtags", { network: parts[0], tag: parts[1], from, to });
-  if (pipeline?.startsWith("network_") || pipeline?.startsWith("trending_")) return link("hashtags", { network: parts[0], from, to });
-  if (pipeline === "site_day") return link("sites", { site: joinKey([parts[0]]), day: rfc3339(at).slice(0, 10), metric: parts[2] });
-  if (pipeline?.startsWith("author_")) return link("sessions", { author: key, from, to });
-  return link("sensors", { key, from, to, table: pipeline });
+  const table = known.get(pipeline);
+  if (!table) return null;
+  if (!hasHistory(table)) return tableLink(table, { find: splitKey(key)[0] });
+  // An alert has the key fields in the order of the pipeline.
+  const valuesOf = (names) => joinKey(names.map((name) => splitKey(key)[(table.fields ?? table.key).indexOf(name)]));
+  return tableLink(table, { key: table.key.length ? valuesOf(table.key) : null, part: table.parts.length ? valuesOf([...table.key, ...table.parts]) : null, from, to });
 }

@@ -12,8 +12,8 @@ export function ledgerTable(view) {
     return h("p", { class: "facts" }, away ? "Unknown while Kafka is unavailable." : "No checkpoint yet: the ledger starts with the worker's first one.");
   }
   const outcomes = view.ledger.some((line) => line.filtered) ? [...OUTCOMES, FILTERED] : OUTCOMES;
-  const head = h("tr", {}, h("th", { scope: "col" }, "Pipeline"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col", class: "n" }, "Behind"), h("th", { scope: "col" }, "Adds up"));
-  return h("div", { class: "scroll" }, h("table", { class: "ledger" }, h("thead", {}, head), h("tbody", {}, view.ledger.map((line) => row(line, outcomes)))));
+  const head = h("tr", {}, h("th", { scope: "col" }, "Pipeline"), h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Records"), h("th", { scope: "col", class: "shares" }, h("span", { class: "visually-hidden" }, "Shares")), outcomes.map(([, name]) => h("th", { scope: "col", class: "n" }, name)), ["Repaired", "To repair", "Behind"].map((name) => h("th", { scope: "col", class: "n" }, name)), h("th", { scope: "col" }, "Adds up"));
+  return h("div", { class: "scroll" }, h("table", { class: "data ledger" }, h("thead", {}, head), h("tbody", {}, view.ledger.map((line) => row(line, outcomes)))));
 }
 
 function row(line, outcomes) {
@@ -26,6 +26,8 @@ function row(line, outcomes) {
     h("td", { class: "n main" }, integer(line.records)),
     h("td", { class: "shares" }, bar(line, outcomes)),
     outcomes.map(([name]) => h("td", { class: warn(name) ? "n warned" : "n" }, integer(line[name]))),
+    h("td", { class: "n" }, integer(line.repaired)),
+    h("td", { class: line.repair_pending ? "n warned" : "n" }, integer(line.repair_pending)),
     h("td", { class: "n" }, integer(line.behind), line.skipped ? h("small", { class: "warned" }, ` ${integer(line.skipped)} deleted`) : null),
     h("td", {}, h("span", { class: `tag ${line.adds_up ? "ok" : "bad"}` }, line.adds_up ? "yes" : "no")),
   );

@@ -1,14 +1,16 @@
-// Pipeline: throughput and lag of each stage from the event topics to Cassandra, and the ledger.
+// Pipeline: servers and services, the declared graph with its lag and repairs, and the ledger.
 
 import { getJson } from "../api.js";
 import { h, refresh, replace } from "../dom.js";
-import { integer, plural } from "../format.js";
+import { integer, plural, short } from "../format.js";
 import { failed, loading } from "../states.js";
-import { clockTime, duration, instant, millis } from "../time.js";
+import { declaration } from "../tables.js";
+import { clockTime, duration, instant, millis, zone } from "../time.js";
+import { graphOf } from "./graph.js";
 import { ledgerTable } from "./ledger-table.js";
-import { wayOf } from "./pipeline-flow.js";
 
 export const title = "Pipeline";
+export const isOffered = ({ graph }) => graph !== null;
 const EVERY_MS = 3000;
 const KEPT = 100;
 const LATE_SECONDS = 60;
@@ -18,8 +20,8 @@ export function mount(root) {
   const body = h("div", { class: "viewbody" });
   replace(root, h("div", { class: "page" }, head, body));
   const asking = new AbortController();
-  // Rates and lags of the last minutes, by topic.
-  const history = new Map();
+  // Rates of the last minutes, by topic.
+  const rates = new Map();
   let timer = null;
   let last = null;
   let failure = null;
@@ -28,12 +30,13 @@ export function mount(root) {
     clearTimeout(timer);
     try {
       if (!body.hasChildNodes()) replace(body, loading("Loading the pipeline"));
-      const view = await getJson("/v1/pipeline", {}, asking.signal);
+      const [view, { graph }] = await Promise.all([getJson("/v1/pipeline", {}, asking.signal), declaration()]);
+      if (asking.signal.aborted) return;
       if (!last) replace(body);
       last = view;
       failure = null;
       remember(view);
-      show(view);
+      show(view, graph ?? []);
     } catch (problem) {
       if (asking.signal.aborted) return;
       fail(problem);
@@ -46,34 +49,27 @@ export function mount(root) {
   /** Without a response, the last state stays on screen. An error of the API is shown once, not after each request. */
   function fail(problem) {
     if (last && !problem.status) {
-      mark(false, `No response; state of ${clockTime(millis(last.at))} UTC`);
+      mark(false, `No response; state of ${clockTime(millis(last.at))} ${zone()}`);
       return;
     }
     last = null;
-    mark(false, `Failed at ${clockTime(Date.now())} UTC, retrying`);
+    mark(false, `Failed at ${clockTime(Date.now())} ${zone()}, retrying`);
     if (failure !== problem.message) replace(body, failed(problem, look));
     failure = problem.message;
   }
 
   function remember(view) {
-    const add = (name, value) => {
-      const kept = history.get(name) ?? [];
-      kept.push(value ?? null);
-      if (kept.length > KEPT) kept.shift();
-      history.set(name, kept);
-    };
-    for (const topic of view.topics) add(`topic ${topic.name}`, topic.per_second);
-    for (const group of view.groups) add(`lag ${group.role} ${group.topic}`, group.lag);
+    for (const topic of view.topics) rates.set(topic.name, [...(rates.get(topic.name) ?? []), topic.per_second].slice(-KEPT));
   }
 
   function mark(good, text) {
     refresh(head, h("div", { class: "titleline" }, h("h1", {}, "Pipeline"), h("span", { class: good ? "live on" : "live off", role: "status" }, text)));
   }
 
-  function show(view) {
+  function show(view, graph) {
     const seconds = view.seconds_since_last;
-    mark(true, `${clockTime(millis(view.at))} UTC${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
-    refresh(body, verdict(view), servers(view), h("section", {}, h("h2", {}, "Stages"), wayOf(view, history)), h("section", {}, h("h2", {}, "Ledger"), h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered"), ledgerTable(view)), watermarks(view));
+    mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
+    refresh(body, verdict(view), servers(view), h("section", {}, h("h2", {}, "Graph"), h("p", { class: "facts" }, "Dashed edges are repartitions. Repairs are counted in late events, as of the latest checkpoints."), graphOf(graph, view, rates)), h("section", {}, h("h2", {}, "Ledger"), h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered"), ledgerTable(view)), watermarks(view));
   }
 
   return {
@@ -93,7 +89,8 @@ function verdict(view) {
   const idle = [...new Set(view.groups.filter((g) => g.members === 0).map((g) => `no ${g.role} is running: start fluvial run or fluvial ${g.role}`))];
   const slow = ["worker", "sink"].flatMap((role) => behind(view.groups.filter((g) => g.role === role)));
   const bad = [...away, ...wrong];
-  const warn = [...idle, ...slow];
+  const lost = view.ledger.filter((line) => line.unrepairable).map((line) => `${plural(line.unrepairable, "late event")} of ${line.pipeline} cannot be repaired: run fluvial audit`);
+  const warn = [...idle, ...slow, ...lost];
   if (!bad.length && !warn.length) return h("p", { class: "verdict ok" }, "All servers respond, the ledger adds up, the lag is low.");
   return h("ul", { class: `verdict ${bad.length ? "bad" : "warn"}` }, [...bad, ...warn].map((text) => h("li", {}, text[0].toUpperCase() + text.slice(1))));
 }
@@ -106,8 +103,17 @@ function behind(groups) {
   return [`the ${late[0].role} is ${duration(late[0].lag_seconds * 1000)} behind in ${late[0].topic}${more}`];
 }
 
-const servers = (view) =>
-  h("p", { class: "servers" }, view.servers.map((s) => h("span", {}, h("span", { class: `tag ${s.ok ? "ok" : "bad"}` }, s.ok ? "up" : "down"), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
+function servers(view) {
+  const services = [...Map.groupBy(view.groups, ({ role }) => role)].map(([role, groups]) => ({ name: role, ok: groups[0].members > 0, told: `${plural(groups[0].members, "member")}, ${lagOf(groups)}` }));
+  return h("p", { class: "servers" }, [...view.servers, ...services].map((s) => h("span", {}, h("span", { class: `tag ${s.ok ? "ok" : "bad"}` }, s.ok ? "up" : "down"), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
+}
+
+function lagOf(groups) {
+  const records = groups.reduce((sum, { lag }) => sum + lag, 0);
+  const seconds = Math.max(0, ...groups.map((group) => group.lag_seconds ?? 0));
+  // Without seconds, the age of the oldest unprocessed record could not be read in time.
+  return records ? `${short(records)} records${seconds ? ` (${duration(1000 * seconds)})` : ""} behind` : "caught up";
+}
 
 function watermarks(view) {
   if (!view.watermarks.length) return null;
@@ -119,7 +125,6 @@ function watermarks(view) {
     {},
     h("h2", {}, "Event time"),
     h("p", { class: "facts" }, `Watermarks of the source partitions; the slowest is ${duration(worst * 1000)} behind the clock`),
-    h("details", {}, h("summary", {}, `${integer(view.watermarks.length)} partitions`), h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Partition"), h("th", { scope: "col" }, "Watermark (UTC)"), h("th", { scope: "col", class: "n" }, "Behind the clock"))), h("tbody", {}, view.watermarks.map(row))))),
+    h("details", {}, h("summary", {}, `${integer(view.watermarks.length)} partitions`), h("div", { class: "scroll" }, h("table", {}, h("thead", {}, h("tr", {}, h("th", { scope: "col" }, "Topic"), h("th", { scope: "col", class: "n" }, "Partition"), h("th", { scope: "col" }, `Watermark (${zone()})`), h("th", { scope: "col", class: "n" }, "Behind the clock"))), h("tbody", {}, view.watermarks.map(row))))),
   );
 }
-

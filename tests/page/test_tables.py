@@ -1,4 +1,4 @@
-"""The view of sensors: selection, zoom, URLs, early and live rows, keyboard use, and drawing speed."""
+"""The view of a table: selection, zoom, URLs, early and live rows, keyboard use, and drawing speed."""
 
 import json
 import re
@@ -9,10 +9,12 @@ from playwright.sync_api import Page, Route, expect
 from support.chromium import OpenedPage
 from support.fake_rows import MINUTE, NEWEST, iso
 from support.page_layout import frame_cpu_ms
+from support.waiting import until
 
-SENSOR = "/?view=sensors&key=sensor-0007,temperature"
+SENSOR = "/?view=tables&table=sensor_minute&key=sensor-0007,temperature"
 LONG_CHART = (
-    f"{SENSOR}&table=sensor_minute&from={iso(NEWEST - 70 * 1440 * MINUTE)}&to={iso(NEWEST + MINUTE)}&lines=band,p95"
+    f"{SENSOR}&resolution=sensor_minute&from={iso(NEWEST - 70 * 1440 * MINUTE)}&to={iso(NEWEST + MINUTE)}"
+    "&columns=count,mean,min,max,p95"
 )
 # CPU time of a frame on a slow machine.
 SLOW_FRAME_MS = 100
@@ -43,7 +45,7 @@ def test_short_series_gets_a_shorter_default_range(opened: OpenedPage) -> None:
 
     opened.page.route("**/v1/series*", shorten)
     page = ready(opened, "/")
-    expect(page.locator(".choice[aria-current=true]")).to_have_text("1 h")
+    expect(page.locator(".choice[aria-current=true]")).to_have_text("All")
     expect(page.locator(".facts").last).to_contain_text("60 rows")
 
 
@@ -53,7 +55,9 @@ def test_click_selects_a_series_and_mark_adds_one(opened: OpenedPage) -> None:
     heading(page, "sensor-0001 · temperature")
     page.get_by_role("option", name="sensor-0001 humidity").locator(".mark").click()
     expect(page.locator(".readout tbody tr")).to_have_count(2)
-    expect(page.locator(".panels .panel")).to_have_count(2)
+    expect(page.locator(".panels .title")).to_have_text(["temperature°C", "humidity%", "count"])
+    page.get_by_label("Charts").select_option("together")
+    expect(page.locator(".panels .title")).to_have_text(["value°C, %", "count"])
     page.get_by_label("Remove sensor-0001 · temperature").click()
     expect(page.locator(".readout tbody tr")).to_have_count(1)
     page.go_back()
@@ -157,7 +161,9 @@ def test_chart_can_be_used_by_keyboard(opened: OpenedPage) -> None:
     expect(page.locator(".readout caption")).to_contain_text("2026-03-01 12:59 – 13:00 UTC")
     page.keyboard.press("ArrowLeft")
     expect(page.locator(".readout caption")).to_contain_text("2026-03-01 12:58 – 12:59 UTC")
-    expect(page.locator("#said")).to_have_text(re.compile(r"12:58 – 12:59 UTC\. sensor-0007 · temperature: 23\.\d+"))
+    expect(page.locator("#said")).to_have_text(
+        re.compile(r"12:58 – 12:59 UTC\. sensor-0007 · temperature: count 6, mean 23\.\d+")
+    )
     page.keyboard.press("+")
     expect(page).to_have_url(re.compile("from=2026-03-01T08:30:00Z&to=2026-03-01T11:30:00Z"))
     page.locator(".plot").first.focus()
@@ -178,32 +184,60 @@ def test_stacked_charts_are_aligned(opened: OpenedPage) -> None:
     page = ready(opened, f"{SENSOR}&key=sensor-0007,humidity")
     lefts = "new Set([...document.querySelectorAll('.u-over')].map((plot) => plot.getBoundingClientRect().left)).size"
     expect(page.locator(".u-over")).to_have_count(3)
-    page.wait_for_function(f"{lefts} === 1")
+    until(lambda: page.evaluate(lefts) == 1, 60, "the charts are aligned")
 
 
-def test_url_restores_range_lines_and_table(opened: OpenedPage) -> None:
+def test_url_restores_range_columns_and_resolution(opened: OpenedPage) -> None:
     page = ready(
-        opened, f"{SENSOR}&from=2026-02-01T00:00:00Z&to=2026-03-01T00:00:00Z&lines=band,p50,p99&table=sensor_hour"
+        opened,
+        f"{SENSOR}&from=2026-02-01T00:00:00Z&to=2026-03-01T00:00:00Z&columns=mean,p50,p99&resolution=sensor_hour",
     )
-    expect(page.get_by_label("p50")).to_be_checked()
-    expect(page.get_by_label("p95")).not_to_be_checked()
+    expect(page.get_by_role("checkbox", name="p50")).to_be_checked()
+    expect(page.get_by_role("checkbox", name="p95")).not_to_be_checked()
     expect(page.get_by_label("Resolution")).to_have_value("sensor_hour")
-    expect(page.locator(".facts").last).to_contain_text("672 rows of sensor_hour, windows of 1 h")
-    page.get_by_label("p95").focus()
+    expect(page.locator(".facts").last).to_contain_text("672 rows of sensor_hour (1 h)")
+    page.get_by_role("checkbox", name="p95").focus()
     page.keyboard.press(" ")
-    expect(page.get_by_label("p95")).to_be_focused()
-    expect(page).to_have_url(re.compile("lines=band,p50,p95,p99"))
+    expect(page.get_by_role("checkbox", name="p95")).to_be_focused()
+    expect(page).to_have_url(re.compile("columns=mean,p50,p95,p99"))
 
 
-def test_long_range_uses_hourly_rows(opened: OpenedPage) -> None:
-    page = ready(opened, f"{SENSOR}&span=30d")
-    expect(page.get_by_label("Resolution").locator("option").first).to_have_text("Auto: hour")
+def test_range_chooses_the_rollup(opened: OpenedPage) -> None:
+    page = ready(opened)
+    automatic = page.get_by_label("Resolution").locator("option").first
+    expect(automatic).to_have_text("Auto: 1 min")
+    page.get_by_role("link", name="1 y", exact=True).click()
+    expect(automatic).to_have_text("Auto: 1 h")
+    expect(page.locator(".facts").last).to_contain_text("8,760 rows of sensor_hour")
+    ready(opened, "/?view=tables&table=sensor_hour&key=sensor-0007,temperature&span=1h")
+    expect(automatic).to_have_text("Auto: 1 min")
+
+
+def test_times_are_shown_and_entered_in_the_chosen_zone(opened: OpenedPage) -> None:
+    page = ready(opened, f"{SENSOR}&from=2026-03-01T10:00:00Z&to=2026-03-01T11:00:00Z")
+    page.evaluate("localStorage.setItem('fluvial-zone', 'Asia/Kolkata')")
+    page.reload()
+    expect(page.locator(".facts").last).to_contain_text("2026-03-01 15:30 – 2026-03-01 16:30 Asia/Kolkata")
+    page.get_by_label("from, Asia/Kolkata").fill("2026-03-01 16:00")
+    page.get_by_role("button", name="Show").click()
+    expect(page).to_have_url(re.compile("from=2026-03-01T10:30:00Z&to=2026-03-01T11:00:00Z"))
+    page.get_by_label("Time zone").select_option("UTC")
+    expect(page.locator(".readout .when")).to_have_text("2026-03-01 10:59")
+
+
+def test_rows_are_listed_on_request(opened: OpenedPage) -> None:
+    page = ready(opened, f"{SENSOR}&span=15m&columns=count")
+    page.get_by_text("Rows", exact=True).click()
+    expect(page.locator(".rowlist tbody tr")).to_have_count(15)
+    expect(page.locator(".rowlist tbody tr").first.locator("td")).to_have_text(
+        ["2026-03-01 12:59", "2026-03-01 13:00", "6", "early"]
+    )
 
 
 def test_early_rows_and_duplicates_are_marked(opened: OpenedPage) -> None:
     page = ready(opened)
-    expect(page.locator(".legend")).to_contain_text("early: may still change")
-    expect(page.locator(".legend")).to_contain_text("duplicates, not counted")
+    expect(page.locator(".legend").first).to_contain_text("early: may still change")
+    expect(page.locator(".legend").last).to_contain_text("duplicates, not counted")
     expect(page.locator(".readout .tag")).to_have_text("early")
     page.locator(".plot").first.focus()
     page.keyboard.press("Home")
@@ -214,14 +248,15 @@ def test_early_rows_and_duplicates_are_marked(opened: OpenedPage) -> None:
 def test_live_rows_are_drawn(opened: OpenedPage) -> None:
     page = ready(opened)
     row = {"sensor_id": "sensor-0007", "metric": "temperature", "window_start": iso(NEWEST + MINUTE), "count": 5}
+    row |= {"window_end": iso(NEWEST + 2 * MINUTE)}
     row |= {"mean": 33.25, "min": 33, "max": 34, "p50": 33, "p95": 34, "p99": 34, "duplicates": 2, "final": False}
     other = row | {"sensor_id": "sensor-0008", "mean": 99.5}
     ping = f'event: ping\ndata: {{"watermark": "{iso(NEWEST)}"}}\n\n'
     opened.api.live += [f"id: 0:{i}\nevent: row\ndata: {json.dumps(r)}\n\n" for i, r in enumerate((row, other))] + [
         ping
     ]
-    expect(page.locator(".readout td.main")).to_have_text("33.25")
-    expect(page.locator(".readout .when")).to_have_text("2026-03-01 13:00 UTC")
+    expect(page.locator(".readout td").nth(1)).to_have_text("33.25")
+    expect(page.locator(".readout .when")).to_have_text("2026-03-01 13:00")
     expect(page.locator(".facts").last).to_contain_text("360 rows")
     expect(page.get_by_label("to, UTC")).to_have_value("2026-03-01 13:01")
     expect(page.locator(".live")).to_have_text("Live")
@@ -250,8 +285,9 @@ def test_live_rows_of_the_same_minute_do_not_replace_controls(opened: OpenedPage
     controls = "document.querySelectorAll('.taken a, .taken button, .remove')"
     page.evaluate(f"{controls}.forEach((control) => {{ control.same = true; }})")
     row = {"sensor_id": "sensor-0007", "metric": "temperature", "window_start": iso(NEWEST), "mean": 33.25, "min": 33}
+    row |= {"window_end": iso(NEWEST + MINUTE)}
     opened.api.live.append(f"id: 0:1\nevent: row\ndata: {json.dumps(row)}\n\n")
-    expect(page.locator(".readout td.main").first).to_have_text("33.25")
+    expect(page.locator(".readout td").nth(1)).to_have_text("33.25")
     assert page.evaluate(f"[...{controls}].map((control) => control.same)") == [True] * 8
 
 
@@ -296,12 +332,9 @@ def test_rows_can_be_downloaded_and_queried_by_commands(opened: OpenedPage) -> N
     assert lines[2] == f"{expected} --format parquet --output sensor_minute.parquet"
 
 
-def test_raw_readings_have_a_unit(opened: OpenedPage) -> None:
-    page = ready(opened, f"{SENSOR}&table=sensor_readings&span=15m")
-    expect(page.locator(".facts").last).to_contain_text("90 rows of sensor_readings, raw readings")
-    expect(page.locator(".panel figcaption").first).to_have_text("temperature°C")
-    expect(page.locator(".readout .unit")).to_have_text("°C")
-    expect(page.locator(".readout .tag")).to_have_text("raw")
-    expect(page.locator(".legend")).to_have_text("reading")
-    expect(page.locator(".strip")).to_be_hidden()
+def test_raw_readings_are_points_in_time(opened: OpenedPage) -> None:
+    page = ready(opened, "/?view=tables&table=sensor_readings&key=sensor-0007,temperature&span=15m")
+    expect(page.locator(".facts").last).to_contain_text("rows of sensor_readings (raw readings)")
+    expect(page.locator(".panel .title")).to_have_text("temperature°C")
+    expect(page.locator(".readout .when")).to_have_text("2026-03-01 12:59:50")
     expect(page.locator(".live")).to_have_text("")

@@ -1,0 +1,48 @@
+// Which columns share a chart, and which are shown at first. It follows from the roles of their aggregates. Pure functions.
+
+const WITH_UNIT_OF_FIELD = new Set(["mean", "least", "greatest", "value"]);
+const DEFAULT_PANELS = 4;
+
+const scaleOf = (column) => (WITH_UNIT_OF_FIELD.has(column.role) ? `field ${column.field}` : `column ${column.name}`);
+
+/** Rankings, texts, and the columns of a few charts. A mean and its range stand for the other figures of their field. */
+export function defaultColumns({ columns }) {
+  const means = new Set(columns.filter(({ role }) => role === "mean").map(({ field }) => field));
+  const isDetail = (column) => means.has(column.field) && ["amount", "value", "other"].includes(column.role);
+  const numbers = columns.filter((column) => column.isNumber && !isDetail(column));
+  const scales = [...new Set(numbers.map(scaleOf))].slice(0, DEFAULT_PANELS);
+  return columns.filter((column) => !column.isNumber || (numbers.includes(column) && scales.includes(scaleOf(column))));
+}
+
+/**
+ * The panels of some columns and series: {id, subject, columns, series (joined keys), isSteps, isCount}. Counts come last.
+ * `splitBy` is the position of a key field whose values get panels of their own, or −1.
+ */
+export function panelsOf(table, columns, series, splitBy) {
+  const numbers = columns.filter((column) => column.isNumber);
+  const scales = [...new Set(numbers.map(scaleOf))].map((scale) => numbers.filter((column) => scaleOf(column) === scale));
+  const isCount = (group) => group[0].role === "count";
+  const subjects = splitBy < 0 ? [null] : [...new Set(series.map(({ key }) => key[splitBy]))];
+  const panel = (group, subject) => ({
+    id: JSON.stringify([subject, group.map(({ name }) => name)]),
+    subject,
+    columns: group,
+    series: series.filter(({ key }) => subject === null || key[splitBy] === subject).map(({ joined }) => joined),
+    isSteps: table.window === "session" || (table.window !== "event" && ["count", "amount"].includes(group[0].role)),
+    isCount: isCount(group),
+  });
+  const measures = scales.filter((group) => !isCount(group));
+  const countSubjects = measures.length ? [null] : subjects;
+  return [...subjects.flatMap((subject) => measures.map((group) => panel(group, subject))), ...countSubjects.flatMap((subject) => scales.filter(isCount).map((group) => panel(group, subject)))];
+}
+
+const DASHES = [[6, 3], [1.5, 3], [2, 2, 6, 2], [10, 3], [2, 5], [8, 2, 1, 2, 1, 2]];
+
+/** How the columns of a panel are drawn: `main` as a solid line, `band` between two of them, `others` with their dashes. */
+export function stylesOf({ columns, isSteps }) {
+  const [low, high] = ["least", "greatest"].map((role) => columns.find((column) => column.role === role));
+  const band = low && high && columns.length > 2 && !isSteps ? [low, high] : null;
+  const lines = columns.filter((column) => !band?.includes(column));
+  const main = lines.find(({ role }) => role === "mean") ?? lines[0];
+  return { main, band, others: lines.filter((column) => column !== main).map((column, i) => [column, DASHES[i % DASHES.length]]) };
+}

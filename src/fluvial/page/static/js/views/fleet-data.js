@@ -1,0 +1,73 @@
+// The newest row of every series of a table.
+
+import { getJson, queryRows } from "../api.js";
+import { joinKey } from "../keys.js";
+import { hasHistory } from "../tables.js";
+import { HOUR, millis, rfc3339 } from "../time.js";
+
+const MOST_SERIES = 20_000;
+// The catalogue only knows the hour of a series' newest window, so all windows of that hour are read.
+const MOST_ROWS = 200_000;
+const CATALOGUE_PAGE = 5000;
+const [KEYS_PER_REQUEST, CHARACTERS_PER_REQUEST, CONCURRENT_REQUESTS] = [200, 6000, 4];
+
+/**
+ * @returns {{devices, isComplete: boolean}} Each device is {key, joined, row, seen}. `seen` is the time of its latest event, or
+ *   the end of its newest window. Only keys that begin with `prefix` are read.
+ */
+export async function loadFleet(table, prefix, onProgress, signal) {
+  const most = hasHistory(table) ? Math.min(MOST_SERIES, Math.floor(MOST_ROWS / Math.ceil(HOUR / (table.step_ms ?? HOUR)))) : MOST_SERIES;
+  const { entries, isComplete } = await listSeries(table, prefix, most, signal);
+  const requests = [...Map.groupBy(entries, (entry) => (hasHistory(table) ? entry.last_seen : null))].flatMap(([hour, group]) => {
+    const range = hour ? { from: hour, to: rfc3339(millis(hour) + HOUR), order: "oldest" } : {};
+    return batchesOf(group.map(({ key }) => joinKey(key))).map((keys) => ({ table: table.name, key: keys, ...range }));
+  });
+  const devices = new Map();
+  const work = async () => {
+    for (let request = requests.pop(); request; request = requests.pop()) {
+      for (const row of (await queryRows(request, signal, Infinity)).rows) {
+        const key = [...table.key, ...table.parts].map((name) => String(row[name]));
+        const seen = hasHistory(table) ? Math.min(millis(row.window_end), Date.now()) : millis(row[table.time]);
+        devices.set(joinKey(key), { key, joined: joinKey(key), row, seen });
+      }
+      onProgress(devices.size, entries.length);
+    }
+  };
+  await Promise.all(Array.from({ length: CONCURRENT_REQUESTS }, work));
+  return { devices: [...devices.values()], isComplete };
+}
+
+async function listSeries(table, prefix, most, signal) {
+  let [entries, cursor] = [[], null];
+  do {
+    const page = await getJson("/v1/series", { table: table.name, prefix, limit: Math.min(CATALOGUE_PAGE, most - entries.length), cursor }, signal);
+    [entries, cursor] = [entries.concat(page.series), page.next];
+  } while (cursor && entries.length < most);
+  return { entries: entries.filter((entry) => entry.last_seen || !hasHistory(table)), isComplete: !cursor };
+}
+
+/** Divide keys so that each request stays within the API's limits. */
+export function batchesOf(keys) {
+  const batches = [];
+  let characters = Infinity;
+  for (const key of keys) {
+    const length = encodeURIComponent(key).length;
+    if (characters + length > CHARACTERS_PER_REQUEST || batches.at(-1).length === KEYS_PER_REQUEST) {
+      batches.push([]);
+      characters = 0;
+    }
+    batches.at(-1).push(key);
+    characters += length;
+  }
+  return batches;
+}
+
+const texts = new Intl.Collator("en", { numeric: true });
+
+/** Sort by `valueOf`, and equal ones by their keys. Missing values come last in both directions. */
+export function sortDevices(devices, valueOf, isDescending) {
+  const compare = (a, b) => (typeof a === "string" ? texts.compare(a, b) : a - b || 0);
+  const entries = devices.map((device) => ({ device, value: valueOf(device) ?? null }));
+  entries.sort((a, b) => (a.value === null) - (b.value === null) || (a.value !== null && (isDescending ? -1 : 1) * compare(a.value, b.value)) || texts.compare(a.device.joined, b.device.joined));
+  return entries.map(({ device }) => device);
+}

@@ -1,0 +1,203 @@
+// Fleet: the latest values of all devices, to sort and search, and which devices are silent.
+
+import { cell, columnHead, dataTable, isNumeric } from "../cells.js";
+import { entitle, h, refresh, renew, replace } from "../dom.js";
+import { save, spreadsheetCsv } from "../export.js";
+import { integer, plural } from "../format.js";
+import { joinKey, keyLabel } from "../keys.js";
+import { changed, go, link, settle } from "../router.js";
+import { empty, failed, loading } from "../states.js";
+import { fleetTables, hasHistory, tableNamed, tables } from "../tables.js";
+import { MINUTE, duration, instant, parseSpan, rfc3339, spanLabel, zone } from "../time.js";
+import { loadFleet, sortDevices } from "./fleet-data.js";
+import { historyOf, trendsOf } from "./fleet-trends.js";
+import { select } from "./table-choices.js";
+
+export const title = "Fleet";
+export const isOffered = (declared) => fleetTables(declared.tables).length > 0;
+export const mount = (root) => new FleetView(root);
+
+const PAGE = 50;
+const SILENCES = ["1m", "5m", "15m", "1h", "6h", "24h", "7d", "30d", "90d"];
+// Larger fleets are only read again on request.
+const [RELOAD_MS, RELOADED_DEVICES] = [30_000, 2000];
+const TYPING_MS = 200;
+// No column can have this name.
+const SEEN = ":seen";
+
+class FleetView {
+  constructor(root) {
+    this.head = h("header", { class: "viewhead" }, h("h1", {}, title));
+    this.controls = h("div", { class: "toolbar" });
+    this.body = h("div", { class: "viewbody" });
+    const find = () => settle(changed({ find: this.search.value, page: null }));
+    const type = () => {
+      clearTimeout(this.typing);
+      this.typing = setTimeout(find, TYPING_MS);
+    };
+    this.search = h("input", { type: "search", placeholder: "Find", "aria-label": "Find devices", autocomplete: "off", spellcheck: "false", oninput: type });
+    const downloads = h("span", { class: "group" }, h("span", { class: "label" }, "Download"), h("button", { type: "button", onclick: () => this.download() }, "CSV"));
+    this.foot = h("footer", { class: "taken", hidden: true }, downloads, h("button", { type: "button", onclick: () => this.read() }, "Read again"));
+    replace(root, h("div", { class: "page" }, this.head, h("div", { class: "toolbar fleetbar" }, this.search, this.controls), this.body, this.foot));
+  }
+
+  update(params) {
+    this.params = params;
+    if (document.activeElement !== this.search) this.search.value = params.get("find") ?? "";
+    // Of a fleet that is too large for the page, only keys that begin with the search text are read.
+    const find = params.get("find") ?? "";
+    const { fleet } = this;
+    if (fleet?.name === params.get("table") && (fleet.isComplete ? find.startsWith(fleet.prefix) : find === fleet.prefix)) this.show();
+    else this.read(fleet?.name === params.get("table") ? find : "");
+  }
+
+  async read(prefix = this.fleet?.prefix ?? "") {
+    this.asking?.abort();
+    clearTimeout(this.reloading);
+    this.asking = new AbortController();
+    const { signal } = this.asking;
+    const name = this.params.get("table");
+    if (this.fleet?.name !== name) this.showState(loading("Loading devices"));
+    try {
+      this.known = await tables();
+      if (signal.aborted) return;
+      this.choices = fleetTables([...this.known.values()].filter(({ isDeclared }) => isDeclared));
+      if (name === null && this.choices.length) settle(changed({ table: this.choices[0].name }));
+      else if (name === null) this.showState(empty("No fleet", "No table has a series for each device. A pipeline with window=Latest() has one."));
+      else await this.readTable(await tableNamed(name), prefix, signal);
+    } catch (problem) {
+      if (!signal.aborted) this.showState(failed(problem, () => this.read()));
+    }
+  }
+
+  async readTable(table, prefix, signal) {
+    const onProgress = (done, all) => this.fleet || replace(this.body, h("div", { class: "state" }, `Loading devices: ${integer(done)} of ${integer(all)}`));
+    const { devices, isComplete } = await loadFleet(table, prefix, onProgress, signal);
+    if (signal.aborted) return;
+    const newest = devices.reduce((time, { seen }) => Math.max(time, seen), -Infinity);
+    const history = historyOf(table, this.known);
+    this.fleet = { name: table.name, table, prefix, devices, isComplete, newest, history, trends: devices.length ? trendsOf(history, newest) : null };
+    if (devices.length <= RELOADED_DEVICES) this.reloadLater();
+    this.update(this.params);
+  }
+
+  reloadLater() {
+    this.reloading = setTimeout(() => (document.hidden ? this.reloadLater() : this.read()), RELOAD_MS);
+  }
+
+  showState(element) {
+    this.fleet = null;
+    this.foot.hidden = true;
+    replace(this.body, element);
+  }
+
+  /** Times of silence to choose from. A window only shows that a device was active at some time within it. */
+  silenceChoice() {
+    const least = hasHistory(this.fleet.table) ? 2 * (this.fleet.table.step_ms ?? 0) : 0;
+    const options = SILENCES.filter((text, i) => parseSpan(text) >= least || i === SILENCES.length - 1);
+    const asked = this.params.get("silent");
+    return { options, text: options.includes(asked) ? asked : options.find((text) => parseSpan(text) >= 15 * MINUTE) };
+  }
+
+  async show() {
+    const { fleet, params } = this;
+    const { table, devices, newest } = fleet;
+    const silence = this.silenceChoice();
+    this.isSilent = ({ seen }) => newest - seen > parseSpan(silence.text);
+    this.fields = [...table.key, ...table.parts];
+    this.columns = table.columns.filter(({ role }) => role !== "ranking");
+    const find = (params.get("find") ?? "").toLowerCase();
+    const textsOf = ({ joined, key, row }) => [joined, ...key, ...this.columns.filter(({ type }) => type === "text").map(({ name }) => row[name] ?? "")];
+    const matches = find ? devices.filter((device) => textsOf(device).some((text) => text.toLowerCase().includes(find))) : devices;
+    this.sort = (params.get("sort") ?? this.fields[0] ?? SEEN).replace(/^-/, "");
+    this.isDescending = params.get("sort")?.startsWith("-") ?? false;
+    this.listed = sortDevices(params.has("only") ? matches.filter(this.isSilent) : matches, (device) => (this.sort === SEEN ? device.seen : device.row[this.sort]), this.isDescending);
+    this.showHead(silence, matches);
+    this.foot.hidden = !devices.length;
+    const pages = Math.max(1, Math.ceil(this.listed.length / PAGE));
+    const page = Math.min(pages, Math.max(1, Number.parseInt(params.get("page"), 10) || 1));
+    const shown = this.listed.slice((page - 1) * PAGE, page * PAGE);
+    const draw = () => refresh(this.body, this.notes(), shown.length ? [this.table(shown), this.pager(page, pages, silence)] : this.nothing());
+    draw();
+    // The values are correct without their trends.
+    await fleet.trends?.read(shown.map(({ joined }) => joined), this.asking.signal).catch(() => null);
+    if (this.params === params && this.fleet === fleet) draw();
+  }
+
+  showHead(silence, matches) {
+    const { table } = this.fleet;
+    const silent = matches.filter(this.isSilent).length;
+    entitle(`Fleet: ${table.name}`);
+    refresh(this.head, h("div", { class: "titleline" }, h("h1", {}, title, h("small", {}, plural(matches.length, "series", "series"))), h("span", { class: `tag ${silent ? "bad" : ""}`, role: "status" }, `${integer(silent)} silent`)));
+    const names = [...new Set([...this.choices.map(({ name }) => name), table.name])];
+    const controlState = JSON.stringify([table.name, silence.text, this.params.has("only")]);
+    if (controlState === this.controlState) return;
+    this.controlState = controlState;
+    renew(
+      this.controls,
+      select("Table", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
+      select("Silent after", "silent", silence.text, silence.options.map((text) => [text, spanLabel(text)])),
+      h("label", { class: "choice" }, h("input", { type: "checkbox", name: "only", checked: this.params.has("only"), onchange: (event) => go(changed({ only: event.target.checked ? "silent" : null, page: null })) }), "Only silent"),
+    );
+  }
+
+  notes() {
+    const { table, devices, isComplete, newest } = this.fleet;
+    const statement = `SELECT * FROM "${table.name}" ORDER BY window_start LIMIT 100`;
+    const isStale = devices.length > 0 && Date.now() - newest > parseSpan(this.silenceChoice().text);
+    return h(
+      "div",
+      {},
+      isComplete ? null : h("p", { class: "verdict warn" }, `Only the first ${integer(devices.length)} series were read. Enter the beginning of a key to read others, or `, h("a", { href: link("sql", { sql: statement }) }, "use SQL"), "."),
+      isStale ? h("p", { class: "verdict warn" }, `Nothing has arrived from any device for ${duration(Date.now() - newest)}.`) : null,
+    );
+  }
+
+  table(shown) {
+    const { table, history, trends, newest } = this.fleet;
+    const head = (name, text, type) => {
+      const isSorted = name === this.sort;
+      const descends = isSorted ? !this.isDescending : isNumeric(type);
+      const order = isSorted ? (this.isDescending ? "descending" : "ascending") : null;
+      return h("th", { scope: "col", class: isNumeric(type) ? "n" : null, "aria-sort": order }, h("a", { href: changed({ sort: descends ? `-${name}` : name, page: null }) }, text));
+    };
+    const heads = [this.fields.map((name) => head(name, name)), this.columns.map(({ name, type }) => head(name, name, type)), head(SEEN, `${hasHistory(table) ? "Newest window until" : "Latest event"} (${zone()})`), trends ? columnHead(trends.title()) : null];
+    const rows = shown.map((device) => {
+      const { key, joined, row, seen } = device;
+      const chart = history && link("tables", { table: history.name, key: joinKey(key.slice(0, history.key.length)) });
+      return h(
+        "tr",
+        { class: this.isSilent(device) ? "silent" : null },
+        key.map((part, i) => (i ? cell(part) : h("th", { scope: "row", class: "text" }, h("a", { href: chart }, keyLabel([part]))))),
+        this.columns.map(({ name, type }) => cell(row[name], type)),
+        h("td", { class: "time" }, instant(seen - (seen % 1000)), this.isSilent(device) ? h("span", { class: "tag bad" }, `silent for ${duration(newest - seen)}`) : null),
+        trends ? h("td", { class: "trend" }, trends.draw(joined)) : null,
+      );
+    });
+    return dataTable("fleet", "Devices", heads, rows);
+  }
+
+  pager(page, pages, silence) {
+    const step = (to, text) => (to >= 1 && to <= pages ? h("a", { href: changed({ page: to }) }, text) : null);
+    const range = `${integer((page - 1) * PAGE + 1)}–${integer(Math.min(page * PAGE, this.listed.length))} of ${integer(this.listed.length)}`;
+    return h("p", { class: "facts" }, pages > 1 ? [h("span", {}, range), step(page - 1, "‹ Previous"), step(page + 1, "Next ›")] : null, h("span", {}, `A series is silent if it is more than ${spanLabel(silence.text)} behind the newest one`));
+  }
+
+  nothing() {
+    const { table, devices, prefix } = this.fleet;
+    if (!devices.length && !prefix) return empty("No devices yet", `The table ${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run"));
+    return empty(this.params.has("only") ? "No silent devices" : "No such device", "No series matches.", h("a", { class: "button", href: changed({ find: null, only: null }) }, "Show all"));
+  }
+
+  download() {
+    const names = [...this.fields, ...this.columns.map(({ name }) => name)];
+    const rows = this.listed.map((device) => [...names.map((name) => device.row[name]), rfc3339(device.seen), this.isSilent(device)]);
+    save(new Blob([spreadsheetCsv([[...names, "last_seen", "silent"], ...rows])], { type: "text/csv" }), `${this.fleet.name}.csv`);
+  }
+
+  unmount() {
+    this.asking?.abort();
+    clearTimeout(this.reloading);
+    clearTimeout(this.typing);
+  }
+}

@@ -1,0 +1,55 @@
+// A chart that fits the result of a statement: lines over time, or a bar per row.
+
+import { cellText, isNumeric } from "../cells.js";
+import { h } from "../dom.js";
+import { joinKey, keyLabel } from "../keys.js";
+import { fromWall, millis, parseInstant } from "../time.js";
+
+const [MOST_SERIES, MOST_COLUMNS, MOST_BARS] = [8, 4, 40];
+
+const positionsOf = (columns, test) => [...columns.keys()].filter((i) => test(columns[i].type));
+
+/**
+ * Lines, if the result has a time and numbers. Its text columns are the key of a series.
+ * @returns {{table, series, columns, from, to, omitted: number}} for a ChartStack; null if no series has several rows, or one has a time twice.
+ */
+export function timeSeriesOf({ columns, rows }) {
+  const [time] = positionsOf(columns, (type) => type === "timestamp" || type === "date");
+  const numbers = positionsOf(columns, isNumeric).slice(0, MOST_COLUMNS);
+  if (time === undefined || !numbers.length) return null;
+  const keys = positionsOf(columns, (type) => type === "text" || type === "boolean");
+  const timeOf = (row) => (columns[time].type === "date" ? (parseInstant(row[time], fromWall) ?? NaN) : millis(row[time]));
+  const timed = rows.map((row) => ({ at: timeOf(row), row })).filter(({ at }) => !Number.isNaN(at));
+  const groups = [...Map.groupBy(timed, ({ row }) => joinKey(keys.map((i) => String(row[i]))))];
+  const hasRepeats = groups.some(([, group]) => new Set(group.map(({ at }) => at)).size < group.length);
+  if (hasRepeats || groups.every(([, group]) => group.length < 2)) return null;
+  // A result can have a name twice.
+  const named = numbers.map((i) => ({ position: i, name: columns.findIndex(({ name }) => name === columns[i].name) === i ? columns[i].name : `${columns[i].name} (${i + 1})` }));
+  const series = groups.slice(0, MOST_SERIES).map(([joined, group]) => {
+    group.sort((a, b) => a.at - b.at);
+    const values = named.map(({ position, name }) => [` ${name}`, group.map(({ row }) => row[position])]);
+    return { joined, key: keys.map((i) => String(group[0].row[i])), columns: { time: group.map(({ at }) => at), ...Object.fromEntries(values) } };
+  });
+  const [from, to] = [Math.min(...series.map((one) => one.columns.time[0])), Math.max(...series.map((one) => one.columns.time.at(-1)))];
+  // The space before each name keeps it apart from "time", and from the columns that mean something in a pipeline's table.
+  const drawn = named.map(({ position, name }) => ({ name: ` ${name}`, type: columns[position].type, role: "other", isNumber: true }));
+  return from < to ? { table: { time: "time", window: "event" }, series, columns: drawn, from, to, omitted: groups.length - series.length } : null;
+}
+
+/** Bars of the first number, labelled by the columns before it; null unless there are such columns and several rows. */
+export function barsOf({ columns, rows }) {
+  const value = positionsOf(columns, isNumeric).find((i) => i > 0);
+  if (value === undefined || rows.length < 2) return null;
+  const shown = rows.slice(0, MOST_BARS);
+  const values = shown.map((row) => row[value] ?? 0);
+  const [low, high] = [Math.min(0, ...values), Math.max(0, ...values)];
+  const share = (length) => `${(100 * length) / (high - low || 1)}%`;
+  const bars = shown.map((row, i) => {
+    const bar = h("span", { class: "bar" });
+    Object.assign(bar.style, { marginLeft: share(Math.min(0, values[i]) - low), width: share(Math.abs(values[i])) });
+    const label = keyLabel(columns.slice(0, value).map(({ type }, position) => cellText(row[position], type)));
+    return [h("span", { class: "name", title: label }, label), h("span", { class: "track" }, bar), h("span", { class: "n" }, cellText(row[value], columns[value].type))];
+  });
+  const note = rows.length > MOST_BARS ? h("span", { class: "unit" }, `first ${MOST_BARS} rows`) : null;
+  return h("figure", { class: "panel" }, h("figcaption", {}, h("span", { class: "title" }, columns[value].name, note)), h("div", { class: "bars" }, bars));
+}

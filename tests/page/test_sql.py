@@ -1,0 +1,65 @@
+"""The SQL tab: statements, results as tables and charts, errors and downloads."""
+
+from playwright.sync_api import Page, expect
+
+from support.chromium import OpenedPage
+from support.fake_rows import HOUR, MARKUP, NEWEST, iso
+from support.page_layout import low_contrast_texts, overflow_px
+
+
+def run(opened: OpenedPage, columns: list[tuple[str, str]], rows: list[list], *, truncated: bool = False) -> Page:
+    named = [{"name": name, "type": kind} for name, kind in columns]
+    opened.api.result = {"columns": named, "rows": rows, "truncated": truncated, "zone": "UTC"}
+    page = opened.go("/?view=sql")
+    page.get_by_label("Statement").fill("SELECT '&' -- 100%")
+    page.keyboard.press("Control+Enter")
+    return page
+
+
+def test_times_and_numbers_are_lines_per_text(opened: OpenedPage) -> None:
+    rows = [[name, iso(NEWEST - i * HOUR), i + 0.5, 2] for i in range(5) for name in ("a", MARKUP)]
+    page = run(opened, [("meter", "text"), ("hour", "timestamp"), ("time", "number"), ("time", "integer")], rows)
+
+    expect(page.locator(".panels .title")).to_have_text(["time", "time (4)"])
+    expect(page.locator(".readout tbody th")).to_have_text(["a5 rows", f"{MARKUP}5 rows"])
+    expect(page.locator(".result tbody tr").nth(1).locator("td")).to_have_text([MARKUP, "2026-03-01 12:59", "0.5", "2"])
+    assert opened.api.statements == [{"sql": "SELECT '&' -- 100%", "zone": "UTC"}]
+    assert (page.locator("img").count(), low_contrast_texts(page)) == (0, [])
+    page.set_viewport_size({"width": 390, "height": 844})
+    page.reload()
+    expect(page.get_by_label("Statement")).to_have_value("SELECT '&' -- 100%")
+    expect(page.locator(".result tbody tr")).to_have_count(10)
+    assert overflow_px(page) == 0
+
+
+def test_labels_and_numbers_are_bars(opened: OpenedPage) -> None:
+    page = run(opened, [("store", "text"), ("profit", "number")], [["a", 30], ["b", -10], [None, None]], truncated=True)
+
+    expect(page.locator(".bars .name")).to_have_text(["a", "b", "–"])
+    styles = page.locator(".bars .bar").evaluate_all("(bars) => bars.map((b) => [b.style.marginLeft, b.style.width])")
+    assert styles == [["25%", "75%"], ["0%", "25%"], ["25%", "0%"]]
+    expect(page.locator(".taken")).to_contain_text("The first 3 rows")
+    with page.expect_download():
+        page.get_by_role("button", name="CSV").click()
+    assert opened.api.statements[-1]["format"] == "spreadsheet"
+
+
+def test_other_results_have_no_chart(opened: OpenedPage) -> None:
+    columns = [("n", "integer"), ("tags", "list"), ("at", "timestamp"), ("struct", "other")]
+    page = run(opened, columns, [[1234567, ["a", "b"], "infinity", {"a": 1}]])
+
+    expect(page.locator(".result td")).to_have_text(["1,234,567", "a, b", "infinity", '{"a":1}'])
+    expect(page.locator(".panel")).to_have_count(0)
+
+
+def test_refused_statement_can_be_allowed_to_read_more(opened: OpenedPage) -> None:
+    opened.expected.append("400")
+    problem = {"title": "Too much", "detail": f"LINE 1: {MARKUP}\n   ^", "next": "add a range", "estimate": 5_000_000}
+    opened.api.failing = {"/v1/sql": (400, problem)}
+    page = run(opened, [("n", "integer")], [[1]])
+
+    expect(page.locator(".state.failed .lines")).to_contain_text(MARKUP)
+    opened.api.failing = {}
+    page.get_by_role("button", name="Read up to 5,000,000 rows").click()
+    expect(page.locator(".result td")).to_have_text("1")
+    assert opened.api.statements[-1]["max_read"] == 5_000_000

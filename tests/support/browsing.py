@@ -1,0 +1,78 @@
+"""Visit every view of the page of a real deployment in Chromium."""
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+
+import httpx
+from playwright.sync_api import Page, expect, sync_playwright
+
+from fluvial.run.api import run_api
+from fluvial.settings import Settings
+from fluvial.stream_apps.loading import load_catalog
+from support.chromium import ARGUMENTS, CHROMIUM
+from support.deployment import configured
+from support.page_layout import overflow_px
+from support.ports import PORTS
+
+SHOWN = ".readout tbody tr:visible, .ranking .item, .parts tbody tr, .fleet tbody tr"
+
+
+@contextmanager
+def served_api(settings: Settings) -> Iterator[str]:
+    """Run the API in a thread, which saves the start of a process, and yield its URL."""
+    url = f"http://127.0.0.1:{PORTS.pick()}"
+    settings = configured(settings, api={"url": url})
+    started: Future[asyncio.Task[None]] = Future()
+
+    async def serve() -> None:
+        task = asyncio.current_task()
+        try:
+            with suppress(asyncio.CancelledError):
+                await run_api(settings, load_catalog(settings), ready=lambda: started.set_result(task))
+        except Exception as e:
+            started.set_exception(e)
+
+    thread = threading.Thread(target=asyncio.run, args=(serve(),))
+    thread.start()
+    task = started.result(120)
+    try:
+        yield url
+    finally:
+        task.get_loop().call_soon_threadsafe(task.cancel)
+        thread.join(60)
+
+
+def check_page(settings: Settings) -> None:
+    """Require that each declared table shows its rows, and that no view has an error. Does nothing without Chromium."""
+    if CHROMIUM is None:
+        return
+    errors: list[str] = []
+    with served_api(settings) as url, sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=list(ARGUMENTS), timeout=120_000)
+        page = browser.new_page(viewport={"width": 390, "height": 844})
+        page.set_default_timeout(60_000)
+        expect.set_options(timeout=60_000)
+        page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        _visit_views(page, url, [pipeline.name for pipeline in load_catalog(settings).pipelines])
+        browser.close()
+    assert errors == []
+
+
+def _visit_views(page: Page, url: str, tables: list[str]) -> None:
+    page.goto(f"{url}/?view=pipeline")
+    expect(page.locator(".node")).to_have_count(len(httpx.get(f"{url}/v1/declaration").json()["graph"]))
+    for table in tables:
+        page.locator(".node").get_by_role("link", name=table, exact=True).click()
+        page.locator(f"{SHOWN}, .state.failed, .state.empty").first.wait_for()
+        assert page.locator(".state.failed, .state.empty").all_text_contents() == [], table
+        assert overflow_px(page) == 0, table
+        page.get_by_role("navigation").get_by_role("link", name="Pipeline").click()
+    page.get_by_role("navigation").get_by_role("link", name="SQL").click()
+    page.get_by_text("Tables and columns").click()
+    page.locator(".schema summary").first.click()
+    page.get_by_role("link", name="Show some rows").first.click()
+    page.locator(".result tbody tr").first.wait_for()
