@@ -32,7 +32,7 @@ SECTIONS = {
     "fluvial.client": "Clients of the gateway",
 }
 # Their `__all__` is public too.
-MODULES = {"fluvial.testing": "Tests without servers"}
+MODULES = {"fluvial.sql": "SQL without asyncio", "fluvial.testing": "Tests without servers"}
 # The public methods of other classes are for the planner and the engine.
 WITH_METHODS = ("fluvial.library", "fluvial.client", "fluvial.testing", "fluvial.sql")
 TABLES = {"Args": "argument", "Attributes": "attribute", "Raises": "error"}

@@ -1,4 +1,4 @@
-"""The applications of examples/ print what their READMEs show."""
+"""The applications of examples/ print what their READMEs show, and the web page shows their tables."""
 
 import shutil
 import sys
@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from fluvial.settings import load_settings
+from support.browsing import check_page
 from support.commands import Commands, environment
 from support.deployment import separate_deployment
 from support.markdown import printed_by
@@ -32,4 +34,5 @@ def test_an_example_prints_the_tables_of_its_readme(example, cluster_settings, t
                     assert printed.count("\n") > 1
                     assert printed in readme, f"{line} printed\n{printed}"
         commands.run("audit", "--recompute")
+        check_page(load_settings(environ=commands.environment, config_file=folder / "fluvial.toml"), folder)
     assert queries >= 2

@@ -72,6 +72,8 @@ async def test_two_deployments_run_side_by_side(cluster_settings, monkeypatch, t
             await means.catch_up()
             rows = await means.query(ROOM_MINUTE, "attic", "hall", start="2026-03-01", end="2026-03-02", columns="mean")
             assert rows.to_pydict() == {"room": ["attic", "hall", "hall"], "mean": [5.0, 5.0, 10.0]}
+            totals = [await app.sql("SELECT sum(n) AS n FROM room_minute") for app in (means, peaks)]
+            assert [total.to_pydict() for total in totals] == [{"n": [6]}, {"n": [2]}]
 
     assert gc.get_freeze_count() <= process_state[1]
     assert asyncio.all_tasks() == {asyncio.current_task()}

@@ -5,6 +5,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from pathlib import Path
 
 import httpx
 from playwright.sync_api import Page, expect, sync_playwright
@@ -45,11 +46,15 @@ def served_api(settings: Settings) -> Iterator[str]:
         thread.join(60)
 
 
-def check_page(settings: Settings) -> None:
-    """Require that each declared table shows its rows, and that no view has an error. Does nothing without Chromium."""
+def check_page(settings: Settings, folder: Path) -> None:
+    """Require that each declared table shows its rows, and that no view has an error. Does nothing without Chromium.
+
+    The paths of the settings are relative to ``folder``.
+    """
     if CHROMIUM is None:
         return
     errors: list[str] = []
+    settings = configured(settings, worker={"declarations": str(folder / settings.worker.declarations)})
     with served_api(settings) as url, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=list(ARGUMENTS), timeout=120_000)
         page = browser.new_page(viewport={"width": 390, "height": 844})

@@ -25,6 +25,7 @@ from fluvial.provision.deployment import provision
 from fluvial.query import TimeRange, describe_table, plan, read
 from fluvial.query.plan import Order
 from fluvial.settings import Settings, settings_from
+from fluvial.sql import Database
 from fluvial.stream_apps.loading import load_catalog, try_user_code
 from fluvial.timestamps import EARLIEST, parse_time
 
@@ -70,7 +71,8 @@ class Fluvial:
         self.catalog = load_catalog(self.settings, declarations)
         self._events = EventPublisher(self.settings, self.catalog)
         self._session: Any = None
-        self._connecting = threading.Lock()
+        self._database: Database | None = None
+        self._connecting = threading.RLock()
         self._services: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> Self:
@@ -212,6 +214,19 @@ class Fluvial:
 
         return await asyncio.to_thread(read_rows)
 
+    async def sql(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
+        """Return the result of a statement over the tables, lookups and alerts, like ``fluvial sql``.
+
+        Args:
+            statement: one SELECT in DuckDB's dialect.
+            zone: the time zone of its dates and times, such as ``"Europe/Berlin"``.
+            max_read: how many rows it may read, instead of the limit of the settings.
+
+        Raises:
+            QueryError: the statement is invalid or exceeds a limit, or Cassandra does not answer.
+        """
+        return await asyncio.to_thread(lambda: self._ensure_database().query(statement, zone=zone, max_read=max_read))
+
     async def close(self) -> None:
         """Stop the services, wait for events that are on their way, and disconnect."""
         if self._services is not None:
@@ -251,9 +266,18 @@ class Fluvial:
                 self._session = connect(self.settings.cassandra, "read")
             return self._session
 
+    def _ensure_database(self) -> Database:
+        with self._connecting:
+            if self._database is None:
+                self._database = Database(self._ensure_session(), self.settings, self.catalog)
+            return self._database
+
     def _disconnect(self) -> None:
         with self._connecting:
-            session, self._session = self._session, None
+            database, session = self._database, self._session
+            self._database = self._session = None
+        if database is not None:
+            database.close()
         if session is not None:
             close(session)
 
