@@ -73,6 +73,7 @@ def test_number_formats(opened: OpenedPage) -> None:
         "0.3",
         "1,234,567",
     ]
+    assert evaluate_in(opened, "format", "m.number(1234567.891)") == "1,234,567.89"
     shown = "[9_999, 123_456, 999_700, -1_234_567, 999_600_000].map(m.short)"
     assert evaluate_in(opened, "format", shown) == ["9,999", "123 k", "1.00 M", "−1.23 M", "1.00 G"]
 

@@ -28,7 +28,7 @@ class GraphNode(BaseModel):
     details: str = ""
     inputs: list[GraphInput] = []
     topic: str | None = Field(None, description="the full name of the topic that has its records")
-    reads: list[str] = Field([], description="the topics in which workers can be behind with it")
+    reads: list[str] = Field([], description="the topics in which workers or copiers can be behind with it")
 
 
 def describe_graph(catalog: Catalog, pipelines: Sequence[Pipeline]) -> list[GraphNode]:
@@ -88,7 +88,10 @@ def _topic_nodes(name: str, catalog: Catalog) -> Iterator[GraphNode]:
     if topic.source is not None:
         external = f"external:{topic.source.topic}"
         inputs.append(GraphInput(node=external))
-        yield GraphNode(id=external, kind="external", name=topic.source.topic, details=topic.source.format)
+        theirs = topic.source.topic
+        yield GraphNode(
+            id=external, kind="external", name=theirs, details=topic.source.format, topic=theirs, reads=[theirs]
+        )
     yield GraphNode(
         id=name,
         kind="topic",

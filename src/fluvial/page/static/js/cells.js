@@ -6,13 +6,15 @@ import { instant, millis } from "./time.js";
 
 const INTEGERS = new Set(["tinyint", "smallint", "int", "bigint", "integer"]);
 const FRACTIONS = new Set(["float", "double", "number"]);
+// A statement rounds as its author wants. This only hides the errors of adding doubles.
+const SQL_DIGITS = 12;
 
 export const isNumeric = (type) => INTEGERS.has(type) || FRACTIONS.has(type);
 
 export function cellText(value, type) {
   if (value === null || value === undefined) return "–";
   if (type === "timestamp") return Number.isNaN(new Date(millis(value)).getTime()) ? String(value) : instant(millis(value));
-  if (typeof value === "number") return INTEGERS.has(type) ? integer(value) : number(value);
+  if (typeof value === "number") return INTEGERS.has(type) ? integer(value) : number(value, type === "number" ? SQL_DIGITS : undefined);
   if (Array.isArray(value)) return value.map((item) => cellText(item)).join(", ");
   return typeof value === "object" ? JSON.stringify(value) : String(value);
 }

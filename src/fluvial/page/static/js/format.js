@@ -5,12 +5,12 @@ const sign = (text) => text.replace("-", "−");
 
 export const integer = (n) => (n === null || n === undefined ? "–" : sign(integers.format(n)));
 
-/** Six significant digits at most; very large and very small ones as powers of ten. */
-export function number(n) {
+/** Six significant digits unless others are asked for, but never fewer than two decimals; very large and very small ones as powers of ten. */
+export function number(n, digits = 6) {
   if (n === null || n === undefined || Number.isNaN(n)) return "–";
   const size = Math.abs(n);
-  if (size !== 0 && (size >= 1e9 || size < 1e-4)) return sign(n.toExponential(3)).replace("e+", " × 10^").replace(/e[−-]/, " × 10^−");
-  return sign(n.toLocaleString("en-GB", { maximumSignificantDigits: 6 }));
+  if (size !== 0 && (size >= 1e12 || size < 1e-4)) return sign(n.toExponential(digits - 3)).replace("e+", " × 10^").replace(/e[−-]/, " × 10^−");
+  return sign(n.toLocaleString("en-GB", { maximumSignificantDigits: digits, maximumFractionDigits: 2, roundingPriority: "morePrecision" }));
 }
 
 /** 1234567 → "1.23 M": for tiles, with the exact number in a title. */

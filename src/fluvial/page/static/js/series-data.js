@@ -38,7 +38,7 @@ export async function load({ table, rollups, resolution, keys, columns, range },
   const source = resolution ?? chooseRollup(table, rollups, { from: following && span < Infinity ? to - span : from, to, isWhole: span === Infinity });
   const step = source.step_ms ?? 1;
   // Each day or month of the range is a read, so long ones end where the rows do. The first window may begin before the range.
-  const begin = Math.max(from - (span === Infinity ? Math.ceil(LONGEST_STEP * step) : step - 1), extent && source === table ? extent.first : -Infinity, -30 * YEAR);
+  const begin = Math.max(from - (span === Infinity ? Math.ceil(LONGEST_STEP * step) : step - 1), extent && source === table ? extent.first : -Infinity);
   const end = Math.max(begin + 1, Math.min(to, extent ? extent.last + HOUR : Infinity));
   const names = [...new Set([source.time, ...source.parts, ...columns, ...BOOKKEEPING])].filter((name) => source.types.has(name));
   const answer = await queryColumns({ table: source.name, key: keys, from: rfc3339(begin), to: rfc3339(end), order: "oldest", columns: names.join(",") }, signal);

@@ -59,6 +59,6 @@ export const valueAxis = (format = number, fit = (width) => width, options = {})
     widths.font = FONT();
     return fit(Math.max(NARROWEST, ...(values ?? []).map((v) => Math.ceil(widths.measureText(v).width) + 16)));
   },
-  values: (u, splits) => splits.map(format),
+  values: (u, splits) => splits.map((value) => format(value)),
   ...options,
 });

@@ -27,7 +27,7 @@ export function trendsOf(history, to) {
   // The charts begin with the first row, if all are newer than the range.
   let first = to - history.step_ms;
   return {
-    title: () => `${name}, ${duration(to - first)}`,
+    title: () => `${name}, ${duration(Math.ceil((to - first) / history.step_ms) * history.step_ms)}`,
     async read(keys, signal) {
       for (const key of batchesOf(keys.filter((joined) => !points.has(joined)))) {
         const { series } = await queryColumns({ table: history.name, key, from: rfc3339(from), to: rfc3339(to + 1), order: "oldest", columns: name }, signal);

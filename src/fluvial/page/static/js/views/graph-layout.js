@@ -22,7 +22,7 @@ export function layOut(nodes) {
     const row = Math.max(leastRow, freeRows[column] ?? 0);
     places.set(node.id, { column, row });
     freeRows[column] = row + 1;
-    for (const other of [...inputsOf(node), ...readersOf(node)]) place(other, row);
+    for (const other of [...readersOf(node), ...inputsOf(node)]) place(other, row);
   };
   for (const node of nodes) if (!inputsOf(node).length) place(node, Math.max(0, ...freeRows.flat()));
   return places;

@@ -8,7 +8,7 @@ import { duration } from "../time.js";
 import { layOut } from "./graph-layout.js";
 
 const [WIDTH, HEIGHT, COLUMN_GAP, ROW_GAP] = [224, 92, 44, 12];
-const KINDS = { external: "external topic", topic: "topic", lookup: "lookup", join: "join", pipeline: "table", rule: "alert rule" };
+const KINDS = { external: "external", topic: "topic", lookup: "lookup", join: "join", pipeline: "table", rule: "alert rule" };
 const LATE_SECONDS = 60;
 
 /** `view` is the response of /v1/pipeline; `rates` has the recent rates of each topic. */
@@ -60,7 +60,7 @@ function cardOf(node, inputs, view, rates) {
 function notesOf(node, topic, view) {
   const lines = view.ledger.filter((line) => node.reads.includes(line.topic) && (node.kind === "join" || (node.kind === "pipeline" && line.pipeline === node.name)));
   const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
-  const groups = view.groups.filter((group) => (group.role === "worker" ? node.reads.includes(group.topic) : group.role === "sink" && node.kind === "pipeline" && group.topic === node.topic));
+  const groups = view.groups.filter((group) => (group.role === "sink" ? node.kind === "pipeline" && group.topic === node.topic : node.reads.includes(group.topic)));
   const lags = groups.filter((group) => group.lag).map(({ role, lag, lag_seconds: seconds }) => (seconds > LATE_SECONDS ? ["warning", `${role} ${duration(1000 * seconds)} behind`] : ["", `${role} ${short(lag)} behind`]));
   const deadLetters = view.aside.find((one) => one.topic === node.topic)?.dead_letters;
   return [

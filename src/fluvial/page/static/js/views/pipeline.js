@@ -87,7 +87,7 @@ function verdict(view) {
   const away = view.servers.filter((s) => !s.ok).map((s) => `${s.name}: ${s.told}`);
   const wrong = view.ledger.filter((line) => !line.adds_up).map((line) => `the ledger of ${line.pipeline} does not add up: run fluvial audit`);
   const idle = [...new Set(view.groups.filter((g) => g.members === 0).map((g) => `no ${g.role} is running: start fluvial run or fluvial ${g.role}`))];
-  const slow = ["worker", "sink"].flatMap((role) => behind(view.groups.filter((g) => g.role === role)));
+  const slow = [...Map.groupBy(view.groups, ({ role }) => role).values()].flatMap(behind);
   const bad = [...away, ...wrong];
   const lost = view.ledger.filter((line) => line.unrepairable).map((line) => `${plural(line.unrepairable, "late event")} of ${line.pipeline} cannot be repaired: run fluvial audit`);
   const warn = [...idle, ...slow, ...lost];
