@@ -3,10 +3,13 @@
 import asyncio
 from itertools import pairwise
 
+import numpy as np
 import pytest
 from faust.types import TP
 
 from fluvial.settings import KafkaSettings
+from fluvial.transport import fetch_pace
+from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.transport import (
     app_for,
     committed,
@@ -186,3 +189,22 @@ async def test_agent_for_single_events_runs_beside_a_batch_agent(kafka: KafkaSet
             await eventually(lambda: committed(kafka, group, single) == [50])
             await eventually(lambda: committed(kafka, group, batched) == [50])
         assert events == [b"s%d" % i for i in range(50)]
+
+
+async def test_busy_app_gets_fewer_batches_of_continuous_traffic(
+    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(fetch_pace, "BUSY_SHARE", 0.0001)
+    with fresh_topic(kafka) as topic:
+        app, spans_ms = app_for(kafka, topic, group_id()), list[int]()
+
+        @app.agent(app.batch_topic(topic))
+        async def collect(stream):
+            async for batch in stream:
+                spans_ms.append(int(np.ptp(batch.columns().timestamp)))
+
+        async with running(app), Publisher(kafka) as publisher, asyncio.timeout(120):
+            while len(spans_ms) < 4 or min(spans_ms[-3:]) < 350:
+                await publisher.publish_records(topic, [ProducerRecord(None, b"reading")])
+                await asyncio.sleep(0.02)
+    assert sum(span_ms >= 350 for span_ms in spans_ms) >= 3
