@@ -77,6 +77,7 @@ class Sizes:
         live_steps: the minutes of that search.
         nexmark_bids: the bids of Nexmark.
         join_events: the orders and payments of the stream join.
+        json_orders: the records of the JSON topic.
         flink_slots: the numbers of slots that Flink tries. Live traffic only uses the last.
     """
 
@@ -87,6 +88,7 @@ class Sizes:
     live_steps: int = 3
     nexmark_bids: int = 5_000_000
     join_events: int = 10_000_000
+    json_orders: int = 5_000_000
     flink_slots: tuple[int, ...] = (1, 2)
 
 

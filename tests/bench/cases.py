@@ -14,6 +14,7 @@ import backfill
 import environments
 import flink_jobs
 import joins
+import json_topics
 import jvm
 import live
 import load
@@ -316,6 +317,11 @@ for _name in nexmark.QUERIES:
     NEXMARK[f"flink-nexmark-{_name}"] = Case(partial(nexmark.measure_flink, _name), _name)
 
 JOINS = {"join": Case(joins.measure_fluvial, "join"), "flink-join": Case(joins.measure_flink, "join")}
+JSON_TOPICS = {
+    "json-copier": Case(json_topics.measure_copier, "json-copier", prepare=json_topics.prepare),
+    "json-orders": Case(json_topics.measure_fluvial, "json"),
+    "flink-json-orders": Case(json_topics.measure_flink, "json"),
+}
 
 SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,
@@ -324,5 +330,6 @@ SUITES: Mapping[str, Mapping[str, Case]] = {
     "costs": COSTS,
     "nexmark": NEXMARK,
     "joins": JOINS,
+    "json": JSON_TOPICS,
 }
 CASES: Mapping[str, Case] = {name: case for suite in SUITES.values() for name, case in suite.items()}

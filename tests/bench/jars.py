@@ -51,6 +51,7 @@ ROOTS = {
     "flink-sql": tuple(
         f"org.apache.flink:flink-table-{m}:2.3.0" for m in ("api-java-bridge", "runtime", "planner-loader")
     ),
+    "flink-json": ("org.apache.flink:flink-json:2.3.0",),
 }
 HEADER = """\
 # The jars of the systems that `make bench` compares: group:name:packaging[:classifier]:version = SHA-256.

@@ -22,7 +22,14 @@ from cases import CASES, SUITES
 from environments import UnavailableError
 from releases import ROOT, THIS_RELEASE, Release, other_release
 
-QUICK = Sizes(events=1_000_000, backfill_events=1_000_000, live_steps=1, nexmark_bids=500_000, join_events=1_000_000)
+QUICK = Sizes(
+    events=1_000_000,
+    backfill_events=1_000_000,
+    live_steps=1,
+    nexmark_bids=500_000,
+    join_events=1_000_000,
+    json_orders=1_000_000,
+)
 
 
 def main() -> int:
@@ -123,6 +130,7 @@ def _options() -> argparse.Namespace:
     add("--live-steps", type=_positive, help=f"steps of that search, a minute each ({usual.live_steps})")
     add("--nexmark-bids", type=_positive, help=f"bids of Nexmark ({usual.nexmark_bids:,})")
     add("--join-events", type=_positive, help=f"orders and payments of the stream join ({usual.join_events:,})")
+    add("--json-orders", type=_positive, help=f"records of the JSON topic ({usual.json_orders:,})")
     add("--flink-slots", type=_numbers, metavar="N,N", help="slots that Flink tries; the faster counts (1,2)")
     return parser.parse_args()
 
