@@ -8,9 +8,9 @@ so neither a backlog nor a stopped copier makes events late.
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import numpy as np
 from aiokafka.errors import TopicAuthorizationFailedError
@@ -30,6 +30,7 @@ from fluvial.producers.external.names import copier_id, letter_topic, position_t
 from fluvial.producers.external.positions import Position, read_position
 from fluvial.producers.external.progress import Completeness, CopyCounts, offsets_between
 from fluvial.producers.external.resuming import resume
+from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.producers.external.time_order import Portion, TimeOrder
 from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
 from fluvial.settings import Settings
@@ -229,7 +230,7 @@ class Copier:
                     await self._commit(session, portion)
                 portion = await next_portion
             finally:
-                await _cancel([next_portion])
+                await cancel_all([next_portion])
             if portion is not None and not session.order.has_backlog:
                 await self._commit(session, portion)
                 portion = None
@@ -295,23 +296,6 @@ class Copier:
             await asyncio.sleep(WATCH_SECONDS)
             if await asyncio.to_thread(self.check_topics) != shapes:
                 return
-
-
-async def first_of(*coroutines: Coroutine[Any, Any, object]) -> None:
-    """Run coroutines until one ends, and raise its error. The others are cancelled, and have ended when this returns."""
-    tasks = [asyncio.create_task(coroutine) for coroutine in coroutines]
-    try:
-        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        await _cancel(tasks)
-    for task in done:
-        task.result()
-
-
-async def _cancel(tasks: Sequence[asyncio.Task[Any]]) -> None:
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def _now_ms() -> int:

@@ -116,6 +116,10 @@ def test_revenue_per_country_and_local_day_equals_sql(cluster_settings: Settings
         assert re.search(rf"lines.copier +\w+ +{source.name} +0\n", commands.run("status").out)
 
         assert "field customer (buyer.CustomerID): not a 64-bit" in commands.run("dead-letters", "list", "lines").out
+        place = re.search(r"source\[(\d+)\]@(\d+)", commands.run("dead-letters", "list").out)
+        assert place is not None
+        shown = commands.run("dead-letters", "show", "lines.source", f"{place[1]}:{place[2]}").out
+        assert '"CustomerID": "guest"' in shown.partition("decoded: JSON")[2]
         assert "would fail again" in commands.run("dead-letters", "redrive", "lines.source", "--yes", code=1).err
         declaration.write_text(RETAIL % (source.name, ("guest",)))
         assert commands.run("dead-letters", "redrive", "lines.source", "--yes").out == "1 record sent again.\n"

@@ -5,6 +5,7 @@ people and not for pipelines, limits every value by the available bytes, and lis
 hostile data cost nothing.
 """
 
+import json
 import struct
 import time
 from collections.abc import Mapping, Sequence
@@ -26,7 +27,9 @@ from fluvial.dead_letters.letters import (
 )
 from fluvial.declare.graph import Catalog
 from fluvial.declare.plans import TopicPlan
+from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.producers.external.json_format import JsonFormat
 from fluvial.records import RecordColumns
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.selection import find_unusable
@@ -142,7 +145,7 @@ def dead_letter_details(
         )
     out = []
     for letter, times in found.values():
-        schema, decoded = decode_payload(letter.payload, dict(letter.headers), registry)
+        schema, decoded = _decode_json(letter) or decode_payload(letter.payload, dict(letter.headers), registry)
         mark = marks.get(letter.record)
         now, passes = _verdict(letter, check)
         out.append(DeadLetterDetails(letter, state_of(letter, marks), mark, times, schema, decoded, now, passes))
@@ -166,6 +169,18 @@ def _verdict(letter: StoredDeadLetter, check: DeadLetterCheck) -> tuple[str, boo
     if letter.stage in ("process", "write"):
         return "can be decoded; whether Cassandra accepts it is unknown", None
     return "would succeed", True
+
+
+def _decode_json(letter: StoredDeadLetter) -> tuple[str, PartialDatum] | None:
+    """Return the same as `decode_payload` for a JSON object of an external topic; None for other letters."""
+    if not letter.record.topic.endswith(SOURCE_SUFFIX):
+        return None
+    (document,), _ = JsonFormat().decode(records_of([letter], [0]))
+    if document is None:
+        return None
+    # Neither control characters in names nor lone surrogates can be printed.
+    readable = json.loads(json.dumps(document, ensure_ascii=False).encode(errors="replace"))
+    return "JSON", PartialDatum({json.dumps(name, ensure_ascii=False)[1:-1]: value for name, value in readable.items()})
 
 
 def decode_payload(

@@ -13,6 +13,7 @@ from fluvial.errors import PipelineError
 from fluvial.metrics import MetricFamily
 from fluvial.monitoring.health import monitored
 from fluvial.producers.external.names import letter_topic
+from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.progress import ProgressStep, ReportProgress
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.settings import Settings
@@ -73,9 +74,7 @@ class Copiers:
 
     async def close(self) -> None:
         """Stop the copiers, and wait until they have ended their transactions and left their groups."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_all(self._tasks)
 
 
 @asynccontextmanager
@@ -121,6 +120,4 @@ async def run_copier(settings: Settings, catalog: Catalog, from_available: Accep
             open_copiers(settings, catalog, from_available) as copiers,
             monitored(settings.watch, "copier", copiers.not_ready_reason, copiers.collect),
         ):
-            from fluvial.producers.external.copier import first_of
-
             await first_of(copiers.run(), stop.wait())
