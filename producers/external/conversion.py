@@ -52,6 +52,7 @@ class Conversion:
     ``filled`` are the fields that are not null in some event.
     """
 
+    records: int
     events: EncodedEvents
     errors: Sequence[RowError]
     letters: Sequence[DeadLetter]
@@ -60,7 +61,7 @@ class Conversion:
 
 
 class Converter:
-    """Converts the records of one external topic.
+    """Converts the records of one external topic. Thread-safe.
 
     Raises:
         PipelineError: the declaration cannot work.
@@ -115,7 +116,7 @@ class Converter:
         events = EncodedEvents(records.offset[rows], times.values[fits], all_keys.take(chosen[fits]), values.take(fits))
         skipped = len(records) - len(errors) - int(np.count_nonzero(np.diff(rows, prepend=-1)))
         letters = self._dead_letters(documents, errors, all_keys)
-        return Conversion(events, errors, letters, skipped, _filled_fields(columns))
+        return Conversion(len(records), events, errors, letters, skipped, _filled_fields(columns))
 
     def _decode(self, records: RecordColumns) -> tuple[Documents, list[RowError]]:
         if self._scanner is not None:

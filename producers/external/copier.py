@@ -24,7 +24,7 @@ from fluvial.errors import (
     PublishError,
     TransportError,
 )
-from fluvial.producers.external.conversion import Converter
+from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.election import Election
 from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.producers.external.positions import Position, read_position
@@ -45,6 +45,8 @@ from fluvial.transport.transactions import TransactionalPublisher
 log = logging.getLogger(__name__)
 
 FETCH_BYTES = 1 << 20
+# The compiled loops release the GIL.
+CONVERTING_THREADS = 2
 # Without a backlog, transactions are at least this far apart: each writes a marker to every partition that it has used.
 COMMIT_SECONDS = 0.2
 # Readers of the event topic wait at most this long for the open transaction of a copier that is gone and has no successor.
@@ -239,16 +241,19 @@ class Copier:
     async def _next_portion(self, session: _Session) -> Portion | None:
         places = [(self.source, partition) for partition in session.order.partitions_to_fetch()]
         batches = await session.reader.fetch(COMMIT_SECONDS, places) if places else []
-        return await asyncio.to_thread(self._convert, session, batches)
+        shares = [share for i in range(CONVERTING_THREADS) if (share := batches[i::CONVERTING_THREADS])]
+        converted = await asyncio.gather(*(asyncio.to_thread(self._convert, share) for share in shares))
+        return await asyncio.to_thread(self._merge, session, [one for share in converted for one in share])
 
-    def _convert(self, session: _Session, batches: Sequence[FetchedBatch]) -> Portion | None:
-        for batch in batches:
-            records = batch.columns()
-            conversion = self._converter.convert(records)
+    def _convert(self, batches: Sequence[FetchedBatch]) -> list[tuple[FetchedBatch, Conversion]]:
+        return [(batch, self._converter.convert(batch.columns())) for batch in batches]
+
+    def _merge(self, session: _Session, converted: Sequence[tuple[FetchedBatch, Conversion]]) -> Portion | None:
+        for batch, conversion in converted:
             self.counts.note_conversion(conversion)
             bad_rows = np.array([error.row for error in conversion.errors], np.int64)
             try:
-                session.limits[batch.partition].note(self.source, batch.partition, len(records), bad_rows)
+                session.limits[batch.partition].note(self.source, batch.partition, conversion.records, bad_rows)
             except DeadLetterLimitError as e:
                 example = "".join(f", such as: {error.message}" for error in conversion.errors[-1:])
                 raise DeadLetterLimitError(e.message + example, hint=e.hint) from None

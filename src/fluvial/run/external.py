@@ -16,6 +16,7 @@ from fluvial.producers.external.names import letter_topic
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.progress import ProgressStep, ReportProgress
 from fluvial.run.lifecycle import stop_on_signal
+from fluvial.run.memory import reuse_batch_memory
 from fluvial.settings import Settings
 from fluvial.transport.gaps import AcceptedGaps
 
@@ -115,6 +116,7 @@ async def run_copier(settings: Settings, catalog: Catalog, from_available: Accep
     """
     if not catalog.external_topics(settings.worker.pipelines):
         raise PipelineError("no pipeline reads an external topic", hint="declare a Topic with source=External(…)")
+    reuse_batch_memory()
     with stop_on_signal() as stop:
         async with (
             open_copiers(settings, catalog, from_available) as copiers,

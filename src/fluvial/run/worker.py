@@ -1,8 +1,6 @@
 """``fluvial worker`` as a process: codecs and topics; and the app that ``faust -A fluvial.stream_apps worker`` finds."""
 
-import ctypes
 import logging
-import platform
 from functools import cache, partial
 
 from fluvial.avro.decoder import Decoder
@@ -18,7 +16,8 @@ from fluvial.logs import set_up_logging
 from fluvial.lookups.loading import load_started_lookups
 from fluvial.monitoring.health import monitored
 from fluvial.monitoring.servers import require
-from fluvial.run.lifecycle import owns_process, run_apps, service_metrics
+from fluvial.run.lifecycle import run_apps, service_metrics
+from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.repair import DeferredLog
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.alert_corrections.evaluation import AlertHistory
@@ -39,9 +38,6 @@ from fluvial.transport.gaps import AcceptedGaps
 
 log = logging.getLogger(__name__)
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
-# The greatest threshold that glibc accepts.
-LARGEST_HEAP_BLOCK = 32 << 20
 # Final rows wait for a description of the topics, but no longer than this.
 DESCRIBE_SECONDS = 2.0
 # `fluvial apply` follows a rebuild by its checkpoints, while the tables wait. Expensive ones are still written less often.
@@ -80,7 +76,7 @@ def build_worker(
         SchemaError: a schema is not registered.
         PipelineError: the settings name an unknown pipeline.
     """
-    _reuse_batch_memory()
+    reuse_batch_memory()
     plans = catalog.plans(settings.worker.pipelines)
     rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
     schemas = {topic: catalog.schema_of(topic) for topic in plans}
@@ -161,18 +157,6 @@ def _find_split_keys(settings: Settings, catalog: Catalog) -> list[SplitWarning]
         )
         for split in find_split_topics(settings, catalog)
     ]
-
-
-def _reuse_batch_memory() -> None:
-    """Let all threads take the memory of their batches from one heap.
-
-    By default, glibc keeps freed memory separately for each thread, and maps large blocks anew, which costs page faults.
-    """
-    if owns_process() and platform.libc_ver()[0] == "glibc":
-        set_option = ctypes.CDLL(None).mallopt
-        set_option(M_ARENA_MAX, 1)
-        set_option(M_MMAP_THRESHOLD, LARGEST_HEAP_BLOCK)
-        set_option(M_TRIM_THRESHOLD, 2 * LARGEST_HEAP_BLOCK)
 
 
 def topic_encoders(

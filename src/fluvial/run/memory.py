@@ -1,0 +1,22 @@
+"""Settings of the memory allocator for services that process large batches."""
+
+import ctypes
+import platform
+
+from fluvial.run.lifecycle import owns_process
+
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
+# The greatest threshold that glibc accepts.
+LARGEST_HEAP_BLOCK = 32 << 20
+
+
+def reuse_batch_memory() -> None:
+    """Let all threads take the memory of their batches from one heap.
+
+    By default, glibc keeps freed memory separately for each thread, and maps large blocks anew, which costs page faults.
+    """
+    if owns_process() and platform.libc_ver()[0] == "glibc":
+        set_option = ctypes.CDLL(None).mallopt
+        set_option(M_ARENA_MAX, 1)
+        set_option(M_MMAP_THRESHOLD, LARGEST_HEAP_BLOCK)
+        set_option(M_TRIM_THRESHOLD, 2 * LARGEST_HEAP_BLOCK)
