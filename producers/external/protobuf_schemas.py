@@ -45,7 +45,9 @@ def require_compiler() -> None:
         SettingsError: the package with ``protoc`` is missing.
     """
     if importlib.util.find_spec("grpc_tools") is None:
-        raise SettingsError("Protobuf topics need the package grpcio-tools", hint="pip install 'fluvial[protobuf]'")
+        raise SettingsError(
+            "Protobuf topics need the package grpcio-tools", hint="pip install grpcio-tools googleapis-common-protos"
+        )
 
 
 def compile_schema(schema: str, imports: Mapping[str, str]) -> Any:
