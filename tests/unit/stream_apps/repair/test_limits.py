@@ -28,11 +28,14 @@ from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.graph import Catalog
 from fluvial.declare.topics import READINGS
 from fluvial.errors import PipelineError
+from fluvial.metrics import REPAIR_PENDING, REPAIRS
 from fluvial.provision.topics import topic_specs
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators import repartition
+from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair import index, pending, recompute
 from fluvial.stream_apps.repair.recompute import StartRange
+from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.timestamps import ms_from_datetime
 from support.aggregates import Rises
 from support.repairs import SteppedWorker, assert_same_tables, in_order
@@ -260,6 +263,26 @@ def test_a_row_is_kept_if_events_of_its_window_or_its_baseline_are_deleted() -> 
     assert (worker.ledger("usage")["repaired"], worker.ledger("usage")["unrepairable"]) == (1, 2)
     assert rows(worker, "usage") == usage
     assert rows(worker, "usage", "source_offset")[2] < 36 < rows(worker, "usage", "source_offset")[3]
+
+
+def test_metrics_show_pending_repaired_and_unrepairable_events() -> None:
+    def samples(name: Any) -> Any:
+        return next(family.samples for family in meter.collect() if family.name == name)
+
+    worker, meter = SteppedWorker(Declaration(HOURS)), WorkerMetrics()
+    send_hours(worker, 6)
+    (stage,) = (stage for stage in worker.stages.values() if stage.records)
+    meter.assigned(stage)
+    worker.first_offset = 12
+
+    worker.send(readings([65, 125, 185]))
+    meter.batch(stage, StageOutput(records=3), 0.0)
+    assert samples(REPAIR_PENDING) == {("hours",): 3}
+
+    worker.repair()
+    meter.repair(stage, [])
+    assert samples(REPAIR_PENDING) == {("hours",): 0}
+    assert samples(REPAIRS) == {("hours", "repaired"): 2, ("hours", "unrepairable"): 1}
 
 
 def test_a_corrected_open_window_gets_its_live_row_if_its_events_are_deleted_before_it_closes() -> None:
