@@ -42,6 +42,8 @@ NOT_SETTINGS = {
     "FLUVIAL_TEST_DATA",
     "FLUVIAL_TEST_SERVERS",
 }
+# Kubernetes describes each Service of a namespace to all its pods, in variables that begin with the Service's name.
+_SERVICE_VARIABLE_ENDS = r"_(SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_PROTO|_PORT|_ADDR)?)"
 
 Consistency = Literal["ONE", "LOCAL_ONE", "TWO", "QUORUM", "LOCAL_QUORUM", "EACH_QUORUM", "ALL"]
 
@@ -621,14 +623,20 @@ def load_settings(
             sources.append((str(config_file), tomllib.loads(config_file.read_text())))
         except tomllib.TOMLDecodeError as e:
             raise SettingsError(f"{config_file}: {e}", hint="fix the TOML syntax") from None
-    env = {
-        k[len(ENV_PREFIX) :].lower().replace("__", "."): v
-        for k, v in environ.items()
-        if k.startswith(ENV_PREFIX) and k not in NOT_SETTINGS
-    }
-    sources.append(("the environment", _nest(env)))
+    sources.append(("the environment", _nest(_environment_settings(environ))))
     sources.append(("the command line", _nest({k: v for k, v in (flags or {}).items() if v is not None})))
     return _validate(sources)
+
+
+def _environment_settings(environ: Mapping[str, str]) -> dict[str, str]:
+    """Return the settings among the variables, by dotted name. Those that Kubernetes adds for a Service are none."""
+    names = [name for name in environ if name.startswith(ENV_PREFIX) and name not in NOT_SETTINGS]
+    services = [name.removesuffix("_SERVICE_HOST") for name in names if name.endswith("_SERVICE_HOST")]
+    return {
+        name.removeprefix(ENV_PREFIX).lower().replace("__", "."): environ[name]
+        for name in names
+        if not any(re.fullmatch(re.escape(service) + _SERVICE_VARIABLE_ENDS, name) for service in services)
+    }
 
 
 def settings_from(*given: Settings | Mapping[str, Any]) -> Settings:
