@@ -3,6 +3,9 @@
 numba's own cache only checks the file of the compiled function. After a change in a *called* function of another file it
 keeps using the old machine code, which gives wrong results or crashes the process. So the cache folder is named by a digest
 of all kernel sources. It is chosen when the first kernel is called, so that importing a kernel performs no I/O.
+
+An installation may come with a cache of its own, as the container image does. That one is only read, so it also works on a
+read-only file system, and for any user.
 """
 
 import contextlib
@@ -11,13 +14,14 @@ import functools
 import hashlib
 import os
 import shutil
+import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
 import numba
-from numba.core.caching import FunctionCache, NullCache
+from numba.core.caching import CompileResultCacheImpl, FunctionCache, NullCache, UserProvidedCacheLocator
 
 from fluvial.errors import FluvialError
 from fluvial.paths import cache_dir, private_folder
@@ -33,21 +37,41 @@ LOCK_FILE = ".in-use"
 _IMPORT_TIME_NS = time.time_ns()
 
 
+class _ReadOnlyLocator(UserProvidedCacheLocator):  # type: ignore[misc]
+    def ensure_cache_path(self) -> None:
+        """Do nothing: numba would create the folder, and reject it unless it is writable."""
+
+
+class _ReadOnlyImplementation(CompileResultCacheImpl):  # type: ignore[misc]
+    _locator_classes = (_ReadOnlyLocator,)
+
+
+class _ReadOnlyCache(FunctionCache):  # type: ignore[misc]
+    _impl_class = _ReadOnlyImplementation
+
+
 class LazyCache:
     """Stands in for numba's cache of one function, and opens it when numba first uses it."""
 
     def __init__(self, function: Callable[..., Any]) -> None:
         self._function = function
 
+    def load_overload(self, signature: Any, context: Any) -> Any:
+        """Return the compiled function from the installation's cache, or else from the user's; None if neither has it."""
+        installed = self._open(_ReadOnlyCache, installed_folder()).load_overload(signature, context)
+        return installed or self._cache.load_overload(signature, context)
+
     @functools.cached_property
     def _cache(self) -> Any:
-        folder = current_folder()
+        return self._open(FunctionCache, current_folder())
+
+    def _open(self, cache_class: Any, folder: Path | None) -> Any:
         if folder is None:
             return NullCache()
         # numba has no argument for the folder. The setting is restored because other packages use numba too.
         configured, numba.config.CACHE_DIR = numba.config.CACHE_DIR, str(folder)
         try:
-            return FunctionCache(self._function)
+            return cache_class(self._function)
         except RuntimeError:  # the function has no source file
             return NullCache()
         finally:
@@ -77,13 +101,28 @@ def kernel_digest(files: Iterable[Path]) -> str:
 
 
 @functools.cache
-def current_folder() -> Path | None:
-    """Return this process's cache folder, None if it cannot use one."""
+def loaded_digest() -> str | None:
+    """Return the digest of the kernels that this process has loaded, None if it is not known."""
     sources = kernel_sources()
     digest = kernel_digest(sources)
     # After an edit or upgrade, the files differ from the code that this process has loaded. Its machine code must not be
     # stored under their digest.
-    if any(_IMPORT_TIME_NS < source.stat().st_mtime_ns <= time.time_ns() for source in sources):
+    return None if any(_IMPORT_TIME_NS < source.stat().st_mtime_ns <= time.time_ns() for source in sources) else digest
+
+
+@functools.cache
+def installed_folder() -> Path | None:
+    """Return the cache folder that came with the installation, if it has one for these kernels."""
+    if (digest := loaded_digest()) is None:
+        return None
+    folder = Path(sys.prefix, "share", "fluvial", "kernels", digest)
+    return folder if os.access(folder, os.R_OK | os.X_OK) else None
+
+
+@functools.cache
+def current_folder() -> Path | None:
+    """Return this process's cache folder, None if it cannot use one."""
+    if (digest := loaded_digest()) is None:
         return None
     for root in _roots():
         try:

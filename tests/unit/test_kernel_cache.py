@@ -92,13 +92,38 @@ print(double(21), len(double.stats.cache_hits), double.stats.cache_path)
         assert Path(folder).parent == tmp_path / "kernel-cache" / "kernels" / kernel_digest(kernel_sources())
 
 
+@pytest.mark.slow
+def test_cache_of_the_installation_is_read_and_never_written(tmp_path: Path) -> None:
+    (tmp_path / "double.py").write_text(
+        "from fluvial.compiling import kernel\n@kernel\ndef double(x):\n    return 2 * x\n"
+    )
+    script = """
+import sys
+from double import double
+sys.prefix = sys.argv[1]
+print(*(double(eval(value)) for value in sys.argv[2:]), len(double.stats.cache_hits))
+"""
+    installed, own = tmp_path / "share" / "fluvial", tmp_path / "own"
+
+    def run(cache: Path, *values: str) -> list[str]:
+        variables = {"FLUVIAL_CACHE_DIR": str(cache), "NUMBA_CACHE_DIR": "", "NUMBA_CACHE_LOCATOR_CLASSES": ""}
+        command = [sys.executable, "-c", script, str(tmp_path), *values]
+        return subprocess.check_output(command, cwd=tmp_path, env=os.environ | variables, text=True).split()
+
+    assert run(installed, "21") == ["42", "0"]
+    times = {path: path.stat().st_mtime_ns for path in installed.rglob("*")}
+    assert run(own, "21", "0.25") == ["42", "0.5", "1"]
+    assert {path: path.stat().st_mtime_ns for path in installed.rglob("*")} == times
+    assert len(list(own.rglob("*.nbc"))) == 1
+
+
 def test_nothing_is_cached_if_a_source_changed_after_the_import(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = tmp_path / "fold.py"
     source.write_text("edited = True\n")
     monkeypatch.setattr(kernel_cache, "kernel_sources", lambda: [source])
-    assert kernel_cache.current_folder.__wrapped__() is None
+    assert kernel_cache.loaded_digest.__wrapped__() is None
 
 
 def test_old_folders_are_deleted_unless_a_process_uses_them(tmp_path: Path) -> None:

@@ -18,7 +18,11 @@ def register(app: typer.Typer) -> None:
     app.command("compile")(compile_code)
 
 
-def compile_code() -> None:
+def compile_code(
+    everything: Annotated[
+        bool, typer.Option("--all", help="Also compile for the other services, and for all windows and alert rules.")
+    ] = False,
+) -> None:
     """Compile the worker's code for this machine.
 
     Run it after an installation or upgrade, as the user of the workers. Otherwise the first worker compiles at its start,
@@ -31,7 +35,11 @@ def compile_code() -> None:
     from fluvial.stream_apps.warm_up import compile_all
 
     compile_all(load_catalog(load_settings()))
-    typer.echo("The worker's code is compiled.")
+    if everything:
+        from fluvial.run.precompile import compile_services
+
+        compile_services()
+    typer.echo("The code of all services is compiled." if everything else "The worker's code is compiled.")
 
 
 def init(
