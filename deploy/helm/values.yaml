@@ -1,5 +1,11 @@
-# The image that docker/Dockerfile builds, in your registry.
+# The image that docker/Dockerfile builds, in your registry, and the name of a Secret with the login for it.
 image: fluvial:0.1.0
+imagePullSecret: ""
+
+# Your declarations, their schemas and the modules that they import, as texts by file name:
+#   --set-file 'declarations.energy\.py=energy.py'
+# They are mounted in /declarations. Python files that assign DECLARATION are loaded, unless settings.worker.declarations is set.
+declarations: {}
 
 # The settings of fluvial.toml, for all services. Passwords belong into a Secret.
 settings:
@@ -24,25 +30,34 @@ settings:
     url: http://0.0.0.0:8080
     auth: keys
     keys_file: /etc/fluvial/fluvial-keys.json
+    # mysql_url: mysql://0.0.0.0:3306     adds the port `mysql` to its Service; needs tls_cert, tls_key and an https URL
+  sql: # statements run in the API's pods, and must fit into their memory
+    concurrency: 2
+    memory_mb: 512
   watch:
     host: 0.0.0.0
     port: 9464
 
 # Names of existing Secrets. `variables` contains settings such as FLUVIAL_KAFKA__SASL_PASSWORD. The files of `files` are
-# mounted in /etc/fluvial: API keys, pseudonym keys, certificates, pipeline declarations.
+# mounted in /etc/fluvial: API keys, pseudonym keys, certificates.
 secrets:
   variables: ""
   files: fluvial-files
 
 # `fluvial init` before each installation and upgrade. A service may have its own Secret with `variables`, for its own user.
+# To change declarations that are deployed, use `args: [apply, --no-wait, --yes]`.
 init:
   enabled: true
   args: [init]
   variables: ""
 
-# Each service: the arguments of `fluvial`; `stable` for consumers whose pods keep their names; its ports, if it is a server;
-# `graceSeconds`, which is more than it needs to stop. `autoscale` starts more pods, up to kafka.partitions, when the consumer
-# lag per pod exceeds `lag`. It needs KEDA, and the name of a TriggerAuthentication if Kafka requires a login or TLS.
+# Each service has:
+#   args          the arguments of `fluvial`
+#   stable        for consumers, whose pods keep their names
+#   graceSeconds  more than it needs to stop
+#   settings      optional: replace the common ones for this service. Its ports follow from its settings
+#   autoscale     starts more pods, up to kafka.partitions, when the consumer lag per pod exceeds `lag`. It needs KEDA, names in
+#                 kafka.brokers that resolve in KEDA's namespace, and a TriggerAuthentication if Kafka requires a login or TLS
 services:
   worker:
     args: [worker]
@@ -71,14 +86,18 @@ services:
     resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
   gateway:
     args: [gateway]
-    ports: {http: 8070, grpc: 8071}
     replicas: 2
     graceSeconds: 60
     resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
   api:
     args: [api]
-    ports: {http: 8080}
     replicas: 2
+    graceSeconds: 30
+    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 2Gi}}
+  # Needs a declared topic with source=External(…). One copier is active for each topic; others stand by.
+  copier:
+    args: [copier]
+    replicas: 0
     graceSeconds: 30
     resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
   # Needs settings.alerts.webhook_url, or FLUVIAL_ALERTS__WEBHOOK_URL in a Secret.

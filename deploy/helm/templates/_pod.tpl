@@ -1,23 +1,31 @@
-{{- /* The labels of a service. Arguments: the root context and the service's name. */}}
-{{- define "fluvial.labels" -}}
-app.kubernetes.io/name: fluvial
-app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
-app.kubernetes.io/component: {{ index . 1 }}
+{{- /* How a probe asks for a path. Arguments: the path, and the settings of the service's HTTP server. */}}
+{{- define "fluvial.probe" -}}
+{{- $server := index . 1 }}
+{{- if $server.tls_client_ca -}}
+tcpSocket: {port: http} # the kubelet has no client certificate
+{{- else -}}
+httpGet: {path: {{ index . 0 }}, port: http, scheme: {{ empty $server.tls_cert | ternary "HTTP" "HTTPS" }}}
 {{- end }}
-
-{{- /* The ports of a service by name; one without a server has only that of /metrics, /healthz and /readyz. */}}
-{{- define "fluvial.ports" -}}
-{{- (index . 2).ports | default (dict "http" (index . 0).Values.settings.watch.port) | toJson }}
 {{- end }}
 
 {{- /* The template of a service's pods, or of the job `init`. Arguments: the root context, its name and its values. */}}
 {{- define "fluvial.pod" -}}
-{{- $name := index . 1 }}{{ $own := index . 2 }}{{ $values := (index . 0).Values -}}
+{{- $name := index . 1 }}{{ $own := index . 2 }}{{ $values := (index . 0).Values }}{{ $release := (index . 0).Release.Name }}
+{{- $settings := include "fluvial.settings" . | fromJson -}}
 metadata:
   labels: {{- include "fluvial.labels" . | nindent 4 }}
+  {{- with $values.declarations }}
+  annotations:
+    fluvial/declarations: {{ toJson . | sha256sum | quote }} # a change replaces the pods
+  {{- end }}
 spec:
   automountServiceAccountToken: false
+  enableServiceLinks: false
+  shareProcessNamespace: true # as process 1, a service would ignore SIGTERM while it starts
   securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+  {{- with $values.imagePullSecret }}
+  imagePullSecrets: [{name: {{ . }}}]
+  {{- end }}
   {{- if eq $name "init" }}
   restartPolicy: Never
   {{- else }}
@@ -35,13 +43,20 @@ spec:
       args: {{ toJson $own.args }}
       securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
       resources: {{ $own.resources | default dict | toJson }}
-      {{- with $own.variables | default $values.secrets.variables }}
-      envFrom: [{secretRef: {name: {{ . }}}}]
-      {{- end }}
+      envFrom: # later ones replace earlier ones
+        {{- if include "fluvial.needsCursorSecret" . }}
+        - secretRef: {name: {{ $release }}-cursors}
+        {{- end }}
+        {{- with $own.variables | default $values.secrets.variables }}
+        - secretRef: {name: {{ . }}}
+        {{- end }}
       env:
         - {name: TMPDIR, value: /home/fluvial} # the only writable folder
-        {{- range $section, $settings := $values.settings }}
-        {{- range $setting, $value := kindIs "map" $settings | ternary $settings (dict "" $settings) }}
+        {{- if $values.declarations }}
+        - {name: PYTHONPATH, value: /declarations}
+        {{- end }}
+        {{- range $section, $entries := $settings }}
+        {{- range $setting, $value := kindIs "map" $entries | ternary $entries (dict "" $entries) }}
         - name: {{ printf "FLUVIAL_%s%s%s" $section ($setting | empty | ternary "" "__") $setting | upper }}
           value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}
         {{- end }}
@@ -55,18 +70,18 @@ spec:
         {{- range $port, $number := include "fluvial.ports" . | fromJson }}
         - {name: {{ $port }}, containerPort: {{ $number }}}
         {{- end }}
-      {{- $scheme := dig $name "tls_cert" "" $values.settings | empty | ternary "HTTP" "HTTPS" }}
-      startupProbe: # the first start compiles code, for up to some minutes on a busy node
-        httpGet: {path: /healthz, port: http, scheme: {{ $scheme }}}
-        periodSeconds: 5
-        failureThreshold: 60
+      {{- $server := get $settings (first $own.args) | default dict }}
+      startupProbe: # a worker first compiles the aggregate classes of users
+        {{- include "fluvial.probe" (list "/healthz" $server) | nindent 8 }}
+        periodSeconds: 2
+        failureThreshold: 150
       livenessProbe:
-        httpGet: {path: /healthz, port: http, scheme: {{ $scheme }}}
+        {{- include "fluvial.probe" (list "/healthz" $server) | nindent 8 }}
         timeoutSeconds: 10
       readinessProbe:
-        httpGet: {path: /readyz, port: http, scheme: {{ $scheme }}}
+        {{- include "fluvial.probe" (list "/readyz" $server) | nindent 8 }}
         timeoutSeconds: 10
-      {{- if $own.ports }}
+      {{- if include "fluvial.isServer" . }}
       lifecycle: {preStop: {exec: {command: [sleep, "5"]}}} # until no new connections are sent here
       {{- end }}
       {{- end }}
@@ -75,9 +90,15 @@ spec:
         {{- if $values.secrets.files }}
         - {name: files, mountPath: /etc/fluvial, readOnly: true}
         {{- end }}
+        {{- if $values.declarations }}
+        - {name: declarations, mountPath: /declarations, readOnly: true}
+        {{- end }}
   volumes:
     - {name: work, emptyDir: {}}
     {{- with $values.secrets.files }}
     - {name: files, secret: {secretName: {{ . }}, defaultMode: 0440}}
+    {{- end }}
+    {{- if $values.declarations }}
+    - {name: declarations, configMap: {name: {{ $release }}{{ if eq $name "init" }}-init{{ end }}-declarations}}
     {{- end }}
 {{- end }}

@@ -33,7 +33,7 @@ metadata:
   name: {{ $full }}
   labels: {{- $labels | nindent 4 }}
 spec:
-  {{- if not $own.ports }}
+  {{- if not (include "fluvial.isServer" $service) }}
   clusterIP: None
   {{- end }}
   selector: {{- $labels | nindent 4 }}
@@ -88,7 +88,7 @@ spec:
     - type: kafka
       metadata:
         bootstrapServers: {{ $.Values.settings.kafka.brokers | quote }}
-        consumerGroup: {{ dig $name "group" (printf "fluvial-%s" $name) $.Values.settings }}
+        consumerGroup: {{ include "fluvial.group" $service | quote }}
         lagThreshold: {{ $own.autoscale.lag | toJson | quote }}
       {{- with $own.autoscale.authentication }}
       authenticationRef: {name: {{ . }}}

@@ -12,7 +12,9 @@ from typing import Any
 import pytest
 import yaml
 
-from fluvial.settings import load_settings
+from fluvial.errors import SettingsError
+from fluvial.settings import Settings, load_settings
+from support.kubernetes import service_variables
 
 ROOT = Path(__file__).parents[3]
 CHART = ROOT / "deploy" / "helm"
@@ -37,6 +39,19 @@ def variables(pod: Mapping[str, Any]) -> dict[str, str]:
     return {e["name"]: e["value"] for e in env if e["name"].startswith("FLUVIAL_") and "value" in e}
 
 
+def settings_in(environ: Mapping[str, str]) -> Settings:
+    return load_settings(environ=environ, config_file=Path("none"), cluster_file=Path("none"))
+
+
+def pod_of(objects: Mapping[tuple[str, str], Any], name: str) -> Any:
+    [workload] = [objects[kind, name] for kind in ("Deployment", "StatefulSet", "Job") if (kind, name) in objects]
+    return workload["spec"]["template"]
+
+
+def container_of(objects: Mapping[tuple[str, str], Any], name: str) -> Any:
+    return pod_of(objects, name)["spec"]["containers"][0]
+
+
 SCALED = {"enabled": True, "lag": 2_000_000, "authentication": "kafka-login"}
 
 
@@ -47,10 +62,13 @@ SCALED = {"enabled": True, "lag": 2_000_000, "authentication": "kafka-login"}
         {
             "secrets": {"variables": "passwords", "files": ""},
             "init": {"variables": "admin"},
+            "imagePullSecret": "registry-login",
+            "declarations": {"energy.py": "DECLARATION = None"},
             "settings": {"kafka": {"max_request_bytes": 8_388_608}, "gateway": {"tls_cert": "/etc/fluvial/tls.pem"}},
             "services": {
                 "worker": {"autoscale": SCALED, "variables": "worker"},
                 "notifier": {"replicas": 1},
+                "copier": {"replicas": 2},
                 "api": {"replicas": 0},
             },
         },
@@ -64,7 +82,7 @@ def test_chart_renders_valid_objects(values: dict[str, Any], tmp_path: Path) -> 
             kubernetes_validate.validate(found, "1.34", strict=True)
     for name in ("worker", "sink"):
         pod = objects["StatefulSet", name]["spec"]["template"]
-        settings = load_settings(environ=variables(pod), config_file=Path("none"), cluster_file=Path("none"))
+        settings = settings_in(variables(pod))
         assert settings.kafka.partitions == 12
         assert settings.kafka.max_request_bytes == 8_388_608
     assert ("Deployment", "gateway") in objects
@@ -80,6 +98,76 @@ def test_chart_scales_up_to_the_number_of_partitions(tmp_path: Path) -> None:
     [trigger] = scaled["triggers"]
     assert (trigger["metadata"]["consumerGroup"], trigger["metadata"]["lagThreshold"]) == ("mine", "2000000")
     assert trigger["authenticationRef"] == {"name": "kafka-login"}
+
+
+@pytest.mark.parametrize("group", ["mine", "team-mine"])
+def test_autoscalers_watch_the_groups_that_the_services_use(group: str, tmp_path: Path) -> None:
+    common = {"autoscale": SCALED}
+    second = common | {"args": ["worker"], "stable": True, "replicas": 1, "graceSeconds": 90}
+    services = {"worker": common, "sink": common, "second": second | {"settings": {"worker": {"group": group}}}}
+    objects = render(tmp_path, {"settings": {"kafka": {"id_prefix": "team-"}}, "services": services})
+    watched = [objects["ScaledObject", name]["spec"]["triggers"][0]["metadata"]["consumerGroup"] for name in services]
+    worker, sink, other = (settings_in(variables(pod_of(objects, name))) for name in services)
+    assert watched == [worker.worker.group, sink.sink.group, other.worker.group]
+    assert watched == ["team-fluvial-worker", "team-fluvial-sink", "team-mine"]
+
+
+@pytest.mark.parametrize("name", ["fluvial", "fluvial-api", "fluvial-watch", "fluvial-kafka-2"])
+def test_variables_of_kubernetes_services_are_no_settings(name: str) -> None:
+    ports = [{"name": "http", "port": 8080}, {"name": "grpc-web", "port": 8071}]
+    added = service_variables({"metadata": {"name": name}, "spec": {"clusterIP": "192.0.2.7", "ports": ports}})
+    own = {"FLUVIAL_WATCH__PORT": "9464"}
+    assert settings_in(added | own) == settings_in(own)
+    with pytest.raises(SettingsError, match="unknown setting 'cassandra_port'"):
+        settings_in(added | {"FLUVIAL_CASSANDRA_PORT": "9042"})
+
+
+def test_api_pods_share_a_cursor_secret_unless_the_settings_have_one(tmp_path: Path) -> None:
+    objects = render(tmp_path, {"secrets": {"variables": "own"}})
+    assert [source["secretRef"]["name"] for source in container_of(objects, "api")["envFrom"]] == ["x-cursors", "own"]
+    assert [source["secretRef"]["name"] for source in container_of(objects, "init")["envFrom"]] == ["own"]
+    assert settings_in(objects["Secret", "cursors"]["data"]).api.cursor_secret is not None
+    objects = render(tmp_path, {"settings": {"api": {"cursor_secret_file": "/etc/fluvial/cursors"}}})
+    assert not container_of(objects, "api")["envFrom"]
+
+
+def test_probes_need_no_client_certificate(tmp_path: Path) -> None:
+    tls = {"tls_cert": "/etc/fluvial/tls.pem"}
+    objects = render(tmp_path, {"settings": {"gateway": tls | {"tls_client_ca": "/etc/fluvial/ca.pem"}, "api": tls}})
+    for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
+        assert container_of(objects, "gateway")[probe]["tcpSocket"] == {"port": "http"}
+        assert container_of(objects, "api")[probe]["httpGet"]["scheme"] == "HTTPS"
+        assert container_of(objects, "worker")[probe]["httpGet"]["scheme"] == "HTTP"
+
+
+def test_ports_follow_from_the_settings(tmp_path: Path) -> None:
+    api = {"url": "https://[::]:8443/", "mysql_url": "mysql://0.0.0.0:3307"}
+    objects = render(tmp_path, {"settings": {"api": api}})
+    ports = {
+        name: {port["name"]: port["port"] for port in objects["Service", name]["spec"]["ports"]}
+        for name in ("api", "gateway", "sink")
+    }
+    assert ports == {
+        "api": {"http": 8443, "mysql": 3307},
+        "gateway": {"http": 8070, "grpc": 8071},
+        "sink": {"http": 9464},
+    }
+    error = render(tmp_path, {"settings": {"api": {"url": "http://api"}}}, code=1)
+    assert "settings.api.url must end with a port: http://api" in error
+
+
+def test_declarations_reach_all_pods_and_a_change_replaces_them(tmp_path: Path) -> None:
+    files = {"a.py": "import rates\nDECLARATION = 1\n", "b.py": "DECLARATION: int = 2", "rates.py": "", "a.avsc": "{}"}
+    objects = render(tmp_path, {"declarations": files})
+    changed = render(tmp_path, {"declarations": files | {"rates.py": "RATE = 1"}})
+    for name in ("init", "worker", "sink", "ticker", "gateway", "api"):
+        pod = pod_of(objects, name)
+        assert settings_in(variables(pod)).worker.declarations == "/declarations/a.py,/declarations/b.py"
+        config_map = objects["ConfigMap", pod["spec"]["volumes"][-1]["configMap"]["name"].removeprefix("x-")]
+        assert config_map["data"] == files
+        assert ("helm.sh/hook" in config_map["metadata"].get("annotations", {})) == (name == "init")
+        assert pod != pod_of(changed, name)
+    assert "escape the dots" in render(tmp_path, {"declarations": {"a": {"py": ""}}}, code=1)
 
 
 def test_chart_rejects_more_consumers_than_partitions(tmp_path: Path) -> None:

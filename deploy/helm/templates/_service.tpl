@@ -1,0 +1,60 @@
+{{- /* What follows from the values of a service. Arguments of all: the root context, the service's name, its values. */}}
+
+{{- define "fluvial.labels" -}}
+app.kubernetes.io/name: fluvial
+app.kubernetes.io/instance: {{ (index . 0).Release.Name }}
+app.kubernetes.io/component: {{ index . 1 }}
+{{- end }}
+
+{{- /* Its settings as JSON: the common ones, then its own. Without worker.declarations, all files with one are loaded. */}}
+{{- define "fluvial.settings" -}}
+{{- $values := (index . 0).Values }}
+{{- $modules := list }}
+{{- range $file, $text := $values.declarations }}
+{{- if and (hasSuffix ".py" $file) (regexMatch "(?m)^DECLARATION\\b" $text) }}
+{{- $modules = append $modules (printf "/declarations/%s" $file) }}
+{{- end }}
+{{- end }}
+{{- $defaults := empty $modules | ternary dict (dict "worker" (dict "declarations" (join "," $modules))) }}
+{{- mergeOverwrite $defaults (deepCopy $values.settings) (deepCopy ((index . 2).settings | default dict)) | toJson }}
+{{- end }}
+
+{{- /* The port of an address such as http://0.0.0.0:8070. Arguments: the name of the setting and its value. */}}
+{{- define "fluvial.port" -}}
+{{- $problem := printf "settings.%s must end with a port: %s" (index . 0) (index . 1) }}
+{{- index . 1 | trimSuffix "/" | regexFind ":[0-9]+$" | trimPrefix ":" | required $problem }}
+{{- end }}
+
+{{- /* Its ports by name, as JSON. One without a server has only that of /metrics, /healthz and /readyz. */}}
+{{- define "fluvial.ports" -}}
+{{- $own := index . 2 }}{{ $settings := include "fluvial.settings" . | fromJson }}
+{{- $addresses := dict
+    "gateway" (dict "http" "http_url" "grpc" "grpc_target")
+    "api" (dict "http" "url" "mysql" "mysql_url") }}
+{{- $command := first $own.args }}
+{{- $ports := dict "http" $settings.watch.port }}
+{{- range $port, $setting := get $addresses $command | default dict }}
+{{- with dig $command $setting "" $settings }}
+{{- $_ := set $ports $port (include "fluvial.port" (list (printf "%s.%s" $command $setting) .) | int) }}
+{{- end }}
+{{- end }}
+{{- $own.ports | default $ports | toJson }}
+{{- end }}
+
+{{- /* Not empty if clients connect to it. */}}
+{{- define "fluvial.isServer" -}}
+{{- if or (index . 2).ports (has (first (index . 2).args) (list "gateway" "api")) }}true{{ end }}
+{{- end }}
+
+{{- /* Its consumer group, with kafka.id_prefix, as the service itself computes it. */}}
+{{- define "fluvial.group" -}}
+{{- $command := first (index . 2).args }}{{ $settings := include "fluvial.settings" . | fromJson }}
+{{- $prefix := dig "kafka" "id_prefix" "" $settings }}
+{{- $prefix }}{{ dig $command "group" (printf "fluvial-%s" $command) $settings | trimPrefix $prefix }}
+{{- end }}
+
+{{- /* Not empty if the chart provides api.cursor_secret to it. */}}
+{{- define "fluvial.needsCursorSecret" -}}
+{{- $api := (include "fluvial.settings" . | fromJson).api | default dict }}
+{{- if and (eq (first (index . 2).args) "api") (not $api.cursor_secret) (not $api.cursor_secret_file) }}true{{ end }}
+{{- end }}
