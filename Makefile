@@ -13,7 +13,7 @@ PROCESSES ?= 5
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test check lint types unit integration soak faults faults-of-servers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test check lint types unit integration soak faults faults-of-servers containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
@@ -86,6 +86,9 @@ faults: $(VENV)/.wheel ## fault injection with a report: TRIALS=20 or MINUTES=60
 faults-of-servers: $(VENV)/.wheel ## faults of three brokers and three nodes: processes, network, clocks, disks (20 minutes); SEED=17
 	SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/trials_*.py
 
+containers: $(VENV)/.wheel ## build the image; run it alone, with Compose and as Helm's pods: BASE_IMAGE=… SERVER_IMAGES=stand-ins
+	$(BIN)/pytest -v -s tests/containers
+
 ledger: $(VENV)/.wheel ## check that acknowledged events are in the log despite faults: EVENTS=1000000 SEED=17
 	$(BIN)/python tests/faults/run.py --row 24 --events $(or $(EVENTS),1000000) $(if $(SEED),--seed $(SEED))
 
@@ -127,7 +130,7 @@ lock: ## update requirements.lock
 
 sbom: $(VENV)/.packages ## list the packages of the container image in build/sbom.json (CycloneDX)
 	@mkdir -p build
-	$(BIN)/uv pip compile --quiet --generate-hashes --no-header --no-annotate --python-version 3.12 --python-platform linux --constraints requirements.lock --excludes docker/omitted.txt --extra cloud --extra otel --extra protobuf --output-file build/image.txt pyproject.toml
+	$(BIN)/uv pip compile --quiet --generate-hashes --no-header --no-annotate --python-version 3.12 --python-platform linux --constraints requirements.lock --excludes docker/omitted.txt --extra cloud --extra mysql --extra otel --extra protobuf --output-file build/image.txt pyproject.toml
 	$(BIN)/python deploy/sbom.py < build/image.txt > build/sbom.json
 
 proto: ## generate schemas/*_pb2*.py from the .proto files

@@ -1,27 +1,52 @@
 # fluvial's services: docker build -f docker/Dockerfile -t fluvial .
-FROM python:3.12-slim AS build
+# The base needs `python3` (3.11 to 3.13) with venv, glibc, and useradd.
+ARG BASE_IMAGE=python:3.12-slim
+
+FROM ${BASE_IMAGE} AS base
+# The processor that kernels are compiled for. With `generic`, they run on every model of the image's architecture.
+ARG CPU=generic
+ENV PATH=/opt/fluvial/bin:$PATH \
+    PYTHONUNBUFFERED=1 \
+    NUMBA_CPU_NAME=${CPU} \
+    NUMBA_CPU_FEATURES=""
+
+FROM base AS packages
 WORKDIR /source
-COPY requirements.lock pyproject.toml README.md ./
+COPY requirements.lock ./
 # The locked versions, verified by their hashes. First uv itself, by pip.
 RUN awk '/^uv==/ {found = 1} found {print} found && !/\\$/ {exit}' requirements.lock > uv.lock \
-    && pip install --no-cache-dir --require-hashes --no-deps -r uv.lock \
-    && uv venv /opt/fluvial
+    && python3 -m venv /opt/uv \
+    && /opt/uv/bin/pip install --no-cache-dir --require-hashes --no-deps -r uv.lock \
+    && /opt/uv/bin/uv venv --python "$(command -v python3)" /opt/fluvial
+COPY pyproject.toml ./
 COPY docker/omitted.txt docker/
-RUN uv pip install --python /opt/fluvial --no-cache --compile-bytecode --require-hashes --constraints requirements.lock \
-    --excludes docker/omitted.txt --extra cloud --extra otel --extra protobuf -r pyproject.toml
+RUN /opt/uv/bin/uv pip install --python /opt/fluvial --no-cache --compile-bytecode --require-hashes \
+    --constraints requirements.lock --excludes docker/omitted.txt \
+    --extra cloud --extra mysql --extra otel --extra protobuf -r pyproject.toml
+
+FROM packages AS build
+COPY README.md ./
 COPY src src
 COPY schemas schemas
 COPY producers producers
 COPY stream_apps stream_apps
 COPY sinks sinks
-RUN uv pip install --python /opt/fluvial --no-cache --compile-bytecode --no-deps --build-constraints requirements.lock .
+RUN /opt/uv/bin/uv pip install --python /opt/fluvial --no-cache --no-deps --build-constraints requirements.lock . \
+    && python -m compileall -q /opt/fluvial/lib/python*/site-packages/fluvial
+# Compiling takes minutes. The builder keeps the result, and later builds reuse it unless a kernel has changed.
+RUN --mount=type=cache,target=/var/cache/fluvial \
+    export FLUVIAL_CACHE_DIR=/var/cache/fluvial/$NUMBA_CPU_NAME \
+    && fluvial compile --all \
+    && mkdir -p /opt/fluvial/share/fluvial/kernels \
+    && cp -R "$(python -c 'from fluvial.kernel_cache import current_folder; print(current_folder())')" \
+        /opt/fluvial/share/fluvial/kernels/
 
-FROM python:3.12-slim
+FROM base
 RUN useradd --uid 10001 --create-home fluvial
 COPY --from=build /opt/fluvial /opt/fluvial
-ENV PATH=/opt/fluvial/bin:$PATH \
-    PYTHONUNBUFFERED=1
-USER fluvial
+COPY docker/is-ready /usr/local/bin/
+# A number, because Kubernetes cannot check `runAsNonRoot` with a name.
+USER 10001
 WORKDIR /home/fluvial
 RUN mkdir keys mqtt
 STOPSIGNAL SIGTERM

@@ -3,6 +3,8 @@
 #   docker compose -f docker/compose.yaml up -d                                  one broker, one node
 #   docker compose -f docker/compose.yaml --env-file docker/three.env up -d      three of each
 #
+# With your own declaration in docker/declarations/energy.py: DECLARATIONS=energy docker compose …   (docs/deployment.md)
+#
 # Addresses on this machine: Kafka localhost:9092 (9094, 9096), the registry http://localhost:8081/apis/ccompat/v7, Cassandra
 # localhost:9042. These are the defaults of `fluvial`, except for FLUVIAL_REGISTRY__URL.
 name: fluvial
@@ -58,13 +60,24 @@ x-cassandra: &cassandra
 
 x-fluvial: &fluvial
   image: fluvial:0.1.0
-  build:
-    context: ..
-    dockerfile: docker/Dockerfile
+  pull_policy: never # `init` builds it
   init: true
+  read_only: true
+  tmpfs: [/tmp]
+  cap_drop: [ALL]
   restart: unless-stopped
-  stop_grace_period: 30s
+  stop_grace_period: 90s
+  volumes:
+    - &declarations ${DECLARATIONS_DIR:-./declarations}:/declarations:ro
+  healthcheck: &ready
+    test: [CMD-SHELL, "is-ready http://127.0.0.1:$$FLUVIAL_WATCH__PORT"]
+    interval: 10s
+    timeout: 10s
+    start_period: 60s
   environment:
+    PYTHONPATH: /declarations
+    FLUVIAL_WORKER__DECLARATIONS: ${DECLARATIONS:-}
+    FLUVIAL_WORKER__SHIPPED: ${SHIPPED:-true}
     FLUVIAL_KAFKA__BROKERS: ${KAFKA_BROKERS:-kafka-1:19092}
     FLUVIAL_KAFKA__REPLICATION_FACTOR: ${REPLICAS:-1}
     FLUVIAL_KAFKA__MIN_INSYNC_REPLICAS: ${MIN_INSYNC_REPLICAS:-1}
@@ -159,6 +172,13 @@ services:
 
   init:
     <<: *fluvial
+    # Only here: builds of one tag would run in parallel, and collide.
+    build:
+      context: ..
+      dockerfile: docker/Dockerfile
+      args:
+        BASE_IMAGE: ${BASE_IMAGE:-python:3.12-slim}
+    healthcheck: {disable: true}
     restart: on-failure
     command: [init]
     depends_on:
@@ -192,7 +212,8 @@ services:
     <<: *fluvial
     command: [gateway]
     depends_on: *after-init
-    volumes: ["keys:/home/fluvial/keys", "mqtt:/home/fluvial/mqtt"]
+    healthcheck: {<<: *ready, test: [CMD-SHELL, is-ready $$FLUVIAL_GATEWAY__HTTP_URL]}
+    volumes: [*declarations, "keys:/home/fluvial/keys", "mqtt:/home/fluvial/mqtt"]
     ports: ["127.0.0.1:8070:8070", "127.0.0.1:8071:8071"]
 
   # The page: http://localhost:8080, with a key of `… run --rm api keys add analysts --read all`.
@@ -200,8 +221,16 @@ services:
     <<: *fluvial
     command: [api]
     depends_on: *after-init
-    volumes: ["keys:/home/fluvial/keys"]
+    healthcheck: {<<: *ready, test: [CMD-SHELL, is-ready $$FLUVIAL_API__URL]}
+    volumes: [*declarations, "keys:/home/fluvial/keys"]
     ports: ["127.0.0.1:8080:8080"]
+
+  # `docker compose --profile copy up`: for declared topics of other systems.
+  copier:
+    <<: *fluvial
+    profiles: [copy]
+    command: [copier]
+    depends_on: *after-init
 
   # `WEBHOOK_URL=https://… docker compose --profile notify up`: posts every change of an alert on data there.
   notifier:

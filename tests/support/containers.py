@@ -1,4 +1,8 @@
-"""Test servers in containers, for FLUVIAL_TEST_SERVERS=containers."""
+"""Test servers in containers, for FLUVIAL_TEST_SERVERS=containers.
+
+They have no passwords, so they use the host's network and listen only on its loopback address. With SERVER_IMAGES=stand-ins,
+they are started from the images of `support.stand_ins`.
+"""
 
 import time
 from collections.abc import Callable
@@ -9,8 +13,9 @@ from fluvial.cluster.servers.base import NotReadyError, require_listening
 from fluvial.cluster.servers.cassandra import ask_cassandra
 from fluvial.cluster.servers.kafka import ask_kafka
 from fluvial.cluster.servers.registry import API_PATH, ask_registry
-from fluvial.cluster.state import PortPicker
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
+from support import stand_ins
+from support.ports import PORTS
 
 if TYPE_CHECKING:
     from testcontainers.core.container import DockerContainer
@@ -19,7 +24,8 @@ if TYPE_CHECKING:
 KAFKA_IMAGE = "apache/kafka:4.3.1"
 CASSANDRA_IMAGE = "cassandra:5.0.9"
 REGISTRY_IMAGE = "apicurio/apicurio-registry:3.3.3"
-READY_SECONDS = 180
+HOST = "127.0.0.1"
+READY_SECONDS = 300
 
 
 class ContainerServers:
@@ -43,14 +49,13 @@ class ContainerServers:
 
     @cached_property
     def _kafka(self) -> KafkaSettings:
-        # The broker advertises its address to clients, so the host port must be known before it starts.
-        port = PortPicker().pick()
+        port, controller = PORTS.pick(), PORTS.pick()
         settings = {
             "KAFKA_NODE_ID": "1",
             "KAFKA_PROCESS_ROLES": "broker,controller",
-            "KAFKA_CONTROLLER_QUORUM_VOTERS": "1@localhost:9093",
-            "KAFKA_LISTENERS": f"PLAINTEXT://:{port},CONTROLLER://:9093",
-            "KAFKA_ADVERTISED_LISTENERS": f"PLAINTEXT://localhost:{port}",
+            "KAFKA_CONTROLLER_QUORUM_VOTERS": f"1@{HOST}:{controller}",
+            "KAFKA_LISTENERS": f"PLAINTEXT://{HOST}:{port},CONTROLLER://{HOST}:{controller}",
+            "KAFKA_ADVERTISED_LISTENERS": f"PLAINTEXT://{HOST}:{port}",
             "KAFKA_LISTENER_SECURITY_PROTOCOL_MAP": "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT",
             "KAFKA_CONTROLLER_LISTENER_NAMES": "CONTROLLER",
             "KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR": "1",
@@ -61,40 +66,45 @@ class ContainerServers:
             "KAFKA_GROUP_INITIAL_REBALANCE_DELAY_MS": "0",
             "KAFKA_GROUP_MIN_SESSION_TIMEOUT_MS": "1000",
         }
-        self._start(_container(KAFKA_IMAGE, settings).with_bind_ports(port, port))
-        bootstrap = f"localhost:{port}"
+        self._start("kafka", KAFKA_IMAGE, settings)
+        bootstrap = f"{HOST}:{port}"
         _wait(lambda: ask_kafka(bootstrap, brokers=1))
         return KafkaSettings(brokers=bootstrap)
 
     @cached_property
     def _registry(self) -> RegistrySettings:
-        container = self._start(_container(REGISTRY_IMAGE, {}).with_exposed_ports(8080, 9000))
-        host = container.get_container_host_ip()
-        port, management = container.get_exposed_port(8080), container.get_exposed_port(9000)
-        _wait(lambda: ask_registry(host, port, management))
-        return RegistrySettings(url=f"http://{host}:{port}{API_PATH}")
+        port, management = PORTS.pick(), PORTS.pick()
+        settings = {
+            "QUARKUS_HTTP_HOST": HOST,
+            "QUARKUS_HTTP_PORT": str(port),
+            "QUARKUS_MANAGEMENT_HOST": HOST,
+            "QUARKUS_MANAGEMENT_PORT": str(management),
+        }
+        self._start("registry", REGISTRY_IMAGE, settings)
+        _wait(lambda: ask_registry(HOST, port, management))
+        return RegistrySettings(url=f"http://{HOST}:{port}{API_PATH}")
 
     @cached_property
     def _cassandra(self) -> CassandraSettings:
-        settings = {"MAX_HEAP_SIZE": "1G", "HEAP_NEWSIZE": "256M"}
-        container = self._start(_container(CASSANDRA_IMAGE, settings).with_exposed_ports(9042))
-        host, port = container.get_container_host_ip(), container.get_exposed_port(9042)
-        _wait(lambda: (require_listening(host, port), ask_cassandra(host, port)))
-        return CassandraSettings(contact_points=host, port=port)
+        ports = {name: PORTS.pick() for name in ("native_transport_port", "storage_port", "jmx.local.port")}
+        settings = {
+            "MAX_HEAP_SIZE": "1G",
+            "HEAP_NEWSIZE": "256M",
+            "CASSANDRA_LISTEN_ADDRESS": HOST,
+            "CASSANDRA_RPC_ADDRESS": HOST,
+            "JVM_EXTRA_OPTS": " ".join(f"-Dcassandra.{name}={port}" for name, port in ports.items()),
+        }
+        self._start("cassandra", CASSANDRA_IMAGE, settings)
+        port = ports["native_transport_port"]
+        _wait(lambda: (require_listening(HOST, port), ask_cassandra(HOST, port)))
+        return CassandraSettings(contact_points=HOST, port=port)
 
-    def _start(self, container: "DockerContainer") -> "DockerContainer":
-        container.start()
+    def _start(self, server: str, image: str, variables: dict[str, str]) -> None:
+        from testcontainers.core.container import DockerContainer
+
+        container = DockerContainer(stand_ins.image_of(server) if stand_ins.are_used() else image)
+        container.with_envs(**variables).with_kwargs(network_mode="host").start()
         self._started.append(container)
-        return container
-
-
-def _container(image: str, env: dict[str, str]) -> "DockerContainer":
-    from testcontainers.core.container import DockerContainer
-
-    container = DockerContainer(image)
-    for name, value in env.items():
-        container.with_env(name, value)
-    return container
 
 
 def _wait(check: Callable[[], object]) -> None:

@@ -1,17 +1,23 @@
 """The containers in docker/ and in the tests match the local cluster."""
 
+import os
 import re
+import subprocess
 from pathlib import Path
+from typing import Any
 
 import pytest
+import yaml
 
-from fluvial.cli import OMITTED_PACKAGES
+from fluvial.cli import OMITTED_PACKAGES, SERVICES
 from fluvial.cluster.lock_jars import REGISTRY, ROOTS
 from fluvial.settings import load_settings
 from support import containers
+from support.container_engine import compose_program
 
 ROOT = Path(__file__).parents[3]
 DOCKER = ROOT / "docker"
+USER_VARIABLES = {"BASE_IMAGE", "DECLARATIONS", "DECLARATIONS_DIR", "SHIPPED", "WEBHOOK_URL"}
 
 
 def _compose() -> str:
@@ -47,7 +53,7 @@ def test_containers_and_local_servers_have_the_same_version(image: str, version:
 @pytest.mark.parametrize("variables", [{}, _three()])
 def test_environment_of_the_services_is_valid(variables: dict[str, str]) -> None:
     variables_of_services = dict(
-        re.findall(r"^ +(FLUVIAL_\w+): (\S+)$", _substituted(_compose(), variables), re.MULTILINE)
+        re.findall(r"^ +(FLUVIAL_\w+): (\S*)$", _substituted(_compose(), variables), re.MULTILINE)
     )
     settings = load_settings(
         environ=variables_of_services, config_file=Path("none.toml"), cluster_file=Path("none.json")
@@ -58,9 +64,9 @@ def test_environment_of_the_services_is_valid(variables: dict[str, str]) -> None
     assert settings.kafka.min_insync_replicas == (2 if variables else 1)
 
 
-def test_three_env_sets_all_variables_of_the_compose_file() -> None:
+def test_three_env_sets_all_variables_of_the_servers() -> None:
     read = set(re.findall(r"\$\{(\w+):-", _compose()))
-    assert set(_three()) - {"COMPOSE_PROFILES"} == read - {"WEBHOOK_URL"}
+    assert set(_three()) - {"COMPOSE_PROFILES"} == read - USER_VARIABLES
 
 
 def _services() -> dict[str, str]:
@@ -89,10 +95,45 @@ def test_all_containers_have_a_health_check_or_depend_on_one() -> None:
         assert guarded, name
 
 
+def _own_services() -> dict[str, Any]:
+    services = yaml.safe_load(_compose())["services"]
+    return {name: service for name, service in services.items() if service["image"].startswith("fluvial:")}
+
+
+def test_only_one_service_builds_the_image() -> None:
+    assert [name for name, service in _own_services().items() if "build" in service] == ["init"]
+
+
+def test_all_services_see_the_declarations() -> None:
+    for name, service in _own_services().items():
+        assert service["volumes"][0].endswith(":/declarations:ro"), name
+
+
+def test_compose_file_and_chart_have_all_services() -> None:
+    chart = yaml.safe_load((ROOT / "deploy" / "helm" / "values.yaml").read_text())["services"]
+    expected = SERVICES - {"run", "feed"}  # `run` combines others, and a feed needs a source
+    assert {" ".join(service["args"]) for service in chart.values()} == expected
+    assert {" ".join(service["command"][:2]) for service in _own_services().values()} == expected | {"init"}
+
+
+@pytest.mark.parametrize("option", [f"--env-file={DOCKER / 'three.env'}", f"--file={DOCKER / 'mysql.yaml'}"])
+def test_compose_accepts_the_files(option: str) -> None:
+    compose = compose_program() or pytest.skip("Compose is not installed")
+    command = [*compose, f"--file={DOCKER / 'compose.yaml'}", option, "--profile=*", "config", "--quiet"]
+    done = subprocess.run(command, env=os.environ | {"TLS_DIR": "/tls"}, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_bill_of_materials_has_the_extras_of_the_image() -> None:
+    [recipe] = [line for line in (ROOT / "Makefile").read_text().splitlines() if "docker/omitted.txt" in line]
+    extras = re.compile(r"--extra (\w+)")
+    assert extras.findall(recipe) == extras.findall((DOCKER / "Dockerfile").read_text()) != []
+
+
 def test_image_does_not_run_as_root() -> None:
     lines = (DOCKER / "Dockerfile").read_text().splitlines()
-    assert [x for x in lines if x.startswith("USER")] == ["USER fluvial"]
-    assert lines.index("USER fluvial") < next(i for i, x in enumerate(lines) if x.startswith("ENTRYPOINT"))
+    assert [x for x in lines if x.startswith("USER")] == ["USER 10001"]
+    assert lines.index("USER 10001") < next(i for i, x in enumerate(lines) if x.startswith("ENTRYPOINT"))
 
 
 def test_services_do_not_import_packages_that_the_image_omits() -> None:

@@ -102,14 +102,3 @@ def test_compose_serves_the_rules_and_the_dashboard() -> None:
     port = re.search(r"FLUVIAL_WATCH__PORT: (\d+)", compose)
     assert port is not None
     assert f"port: {port[1]}" in (DOCKER / "prometheus" / "prometheus.yml").read_text()
-
-
-def test_compose_file_is_valid() -> None:
-    docker = shutil.which("docker")
-    if docker is None or subprocess.run([docker, "compose", "version"], capture_output=True).returncode:
-        pytest.skip("there is no docker compose here")
-    done = subprocess.run(
-        [docker, "compose", "-f", str(DOCKER / "compose.yaml"), "--profile", "watch", "config", "-q"],
-        capture_output=True, text=True, timeout=60,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stderr
