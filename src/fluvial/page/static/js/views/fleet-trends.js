@@ -19,7 +19,7 @@ export function historyOf(table, known) {
 
 /** The trends of the first chart of `history` up to `to`: {title(), read(keys, signal), draw(joined)}; null without a chart. */
 export function trendsOf(history, to) {
-  const [panel] = history?.step_ms ? panelsOf(history, defaultColumns(history), [], -1) : [];
+  const [panel] = history?.step_ms && !history.parts.length ? panelsOf(history, defaultColumns(history), [], -1) : [];
   if (!panel) return null;
   const { name } = stylesOf(panel).main;
   const from = to - WINDOWS * history.step_ms;
