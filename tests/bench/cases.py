@@ -18,6 +18,7 @@ import json_topics
 import jvm
 import live
 import load
+import lookup_versions
 import nexmark
 import processes
 import replay
@@ -71,6 +72,8 @@ def worker(name: str, source: Input, bench: Bench, *, pipeline: str = "tumbling"
     settings = load.with_partitions(bench.kafka(), source.partitions)
     settings = settings.model_copy(update={"worker": settings.worker.model_copy(update=options)})
     load.provision(settings, catalog_of(topic, table, pipeline))
+    if pipeline == "lookup":
+        lookup_versions.fill(settings, catalog_of(topic, table, pipeline))
     share = str(source.partitions // members)
     command = [*_script("worker"), settings.model_dump_json(), topic, table, pipeline, share]
     run = bench.catch_up(name, [command] * members, bench.events * source.length)
@@ -310,6 +313,9 @@ for _name in ("hopping", "sessions", "top", "four-fields", "meters"):
     COSTS |= _worker_case(
         _name, Input(fields=4) if _name in ("four-fields", "meters") else FEW_KEYS, "1k", pipeline=_name
     )
+# These differ from worker-1k and 1m-keys by a lookup of a million keys.
+COSTS |= _worker_case("lookup-1k", FEW_KEYS, "1k", pipeline="lookup")
+COSTS |= _worker_case("lookup-1m", _INPUTS["1m-keys"], "1k", pipeline="lookup")
 
 NEXMARK: dict[str, Case] = {}
 for _name in nexmark.QUERIES:

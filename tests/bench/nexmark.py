@@ -1,4 +1,4 @@
-"""Nexmark's q5, q7, q11 and q17 from Kafka into Cassandra, with fluvial and with Flink SQL. DuckDB checks all rows of both."""
+"""Nexmark's queries from Kafka into Cassandra, with fluvial and with Flink SQL. DuckDB checks all rows of both."""
 
 import asyncio
 from collections.abc import Iterator, Mapping
@@ -10,7 +10,9 @@ from typing import Any
 import flink_jobs
 import jvm
 import load
+import lookup_versions
 import nexmark_pipelines
+import numpy as np
 import processes
 import pyarrow as pa
 from bench import Bench, Result
@@ -27,6 +29,9 @@ from fluvial.engine.keys import record_keys
 from fluvial.replay.writing import result_table
 from fluvial.settings import Settings
 from fluvial.transport.publisher import Publisher
+
+# The different values in the side input of q13.
+LABELS = 10_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +77,13 @@ QUERIES: Mapping[str, Query] = {
                 FROM bids)
         ) GROUP BY bidder, window_start""",
     ),
+    "q13": Query(
+        ("label", "window_start"),
+        "label text, window_start timestamp, bids bigint, sum_price bigint",
+        f"""SELECT (auction % {LABELS})::TEXT AS label, event_time // 86400000 * 86400000 AS window_start, count(*) AS bids,
+            sum(price)::BIGINT AS sum_price
+        FROM bids GROUP BY 1, 2""",
+    ),
     "q17": Query(
         ("auction", "window_start"),
         "auction bigint, window_start timestamp, bids bigint, low_bids bigint, middle_bids bigint, high_bids bigint, "
@@ -95,6 +107,8 @@ def measure_fluvial(name: str, bench: Bench) -> Result:
     """`fluvial run --until-caught-up` with one query."""
     with _filled_deployment(bench, name) as deployment:
         compile_kernels(bench, deployment, name)
+        if name == "q13":
+            _fill_side_input(deployment.settings, bench.sizes.nexmark_bids)
         with bench.server_usage() as figures:
             usage = deployment.run("run", "--until-caught-up")
         return _checked_result(bench, name, deployment.settings, name, usage, figures)
@@ -138,6 +152,12 @@ async def _fill(settings: Settings, topic: str, bids: int) -> None:
     async with Publisher(settings.kafka) as publisher:
         for columns in generate_bids(bids):
             await publisher.publish(topic, record_keys(columns, ["auction"]), encoder.encode(columns))
+
+
+def _fill_side_input(settings: Settings, bids: int) -> None:
+    auctions = np.unique(_bids_table(bids)["auction"])
+    columns = {"auction": pa.array(auctions), "label": pa.array(auctions % LABELS).cast(pa.string())}
+    lookup_versions.store(settings, Catalog([nexmark_pipelines.DECLARATION]).lookups["side_input"], columns)
 
 
 def _checked_result(

@@ -8,6 +8,7 @@ from fluvial import (
     Count,
     Declaration,
     Hopping,
+    Lookup,
     Max,
     MaxBy,
     Mean,
@@ -51,6 +52,17 @@ Q11 = Pipeline(
     aggregates={"bids": Count()},
     table="q11",
 )
+# The bids of each day, by the value that a side input has for their auction.
+SIDE_INPUT = Lookup("side_input", key="auction", fields={"label": "string"})
+Q13 = Pipeline(
+    source=BIDS,
+    join=SIDE_INPUT,
+    key="label",
+    window=Tumbling(timedelta(days=1)),
+    lateness_ms=LATENESS,
+    aggregates={"bids": Count(), "sum_price": Sum("price")},
+    table="q13",
+)
 # The statistics of each auction and day. An auction ends, so it has no clock of its own.
 Q17 = Pipeline(
     source=BIDS,
@@ -70,4 +82,4 @@ Q17 = Pipeline(
     },
     table="q17",
 )
-DECLARATION = Declaration((Q5, Q7, Q11, Q17), schema_dir=Path(__file__).parent)
+DECLARATION = Declaration((Q5, Q7, Q11, Q13, Q17), schema_dir=Path(__file__).parent)

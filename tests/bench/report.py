@@ -59,6 +59,8 @@ TARGETS = (
     _faster("live", "flink-live", 3),
     *(_faster(worker, flink, 2.5) for worker, flink in _WORKERS.items()),
     *(_cheaper(worker, flink, 3) for worker, flink in _WORKERS.items()),
+    _faster("lookup-1k", BASE, 0.7),
+    _faster("lookup-1m", "1m-keys", 0.7),
 )
 
 

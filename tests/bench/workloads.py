@@ -6,7 +6,8 @@ from typing import Literal
 
 from fluvial.aggregates import Count, Increase, Last, Max, Mean, Min, Quantile, StdDev, TimeWeightedMean
 from fluvial.declare.graph import Catalog
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.lookups import Lookup
+from fluvial.declare.pipelines import Computed, Declaration
 from fluvial.declare.windows import Hopping, Session
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 
@@ -19,6 +20,8 @@ _SIX = {
     "humidity": Last("humidity"),
     "peak": Max("power"),
 }
+SENSORS = Lookup("bench_sensors", key="sensor_id", fields={"building": "string", "factor": "double"})
+_CALIBRATED = Computed("calibrated", "double", lambda events: events["value"] * events["factor"])
 
 PIPELINES = {
     "tumbling": SENSOR_MINUTE,
@@ -32,6 +35,7 @@ PIPELINES = {
         aggregates=("sum", "top"),
         table=replace(SENSOR_MINUTE.table, partition_key=("metric",)),
     ),
+    "lookup": replace(SENSOR_MINUTE, join=SENSORS, computed=_CALIBRATED, value="calibrated"),
     "four-fields": replace(_MEASURES, value=None, aggregates=_SIX | {"power": StdDev("power"), "total": Max("total")}),
     "meters": replace(
         _MEASURES, value=None, aggregates=_SIX | {"power": TimeWeightedMean("power"), "used": Increase("total")}

@@ -52,6 +52,13 @@ public final class FlinkNexmark {
           SELECT bidder, SESSION_START(event_time, INTERVAL '10' SECOND) AS window_start,
             SESSION_END(event_time, INTERVAL '10' SECOND) AS window_end, COUNT(*) AS bids
           FROM bids GROUP BY bidder, SESSION(event_time, INTERVAL '10' SECOND)""",
+          // The side input is computed instead of looked up, which is a lower bound for the cost of any lookup join.
+          "q13",
+          """
+          SELECT label, window_start, COUNT(*) AS bids, SUM(price) AS sum_price FROM (
+            SELECT CAST(MOD(auction, 10000) AS STRING) AS label, price,
+              FLOOR(CAST(event_time AS TIMESTAMP(3)) TO DAY) AS window_start FROM bids)
+          GROUP BY label, window_start""",
           "q17",
           """
           SELECT auction, window_start, COUNT(*) AS bids, COUNT(*) FILTER (WHERE price < 10000) AS low_bids,
