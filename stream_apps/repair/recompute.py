@@ -266,6 +266,9 @@ class Recomputation:
         is_done = is_read & ~is_lost
         if not is_done.any():
             return
+        # A live session keeps an event that was taken from its key, so its rows can outlast all recomputed sessions.
+        ends = job.live_ends[unread]
+        reach = replace(reach, own_end=np.maximum(reach.own_end, ends), known_end=np.maximum(reach.known_end, ends))
         self._remaining.append(self._waiting(entries, closed, reach)[is_done & self._must_wait(closed, reach)])
         affected = KeyRanges(entries["key"][is_done], reach.first[is_done], reach.last[is_done])
         keys, first_entry = np.unique(entries["key"], return_index=True)

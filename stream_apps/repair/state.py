@@ -11,6 +11,7 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.row_schemas import UPSTREAM_ROW
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import Table
+from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, store_table, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
 from fluvial.records import I64, Column, EventColumns, Mask, RecordColumns, take
@@ -46,6 +47,7 @@ class Job:
         index: a copy of the partition's index.
         join: the lookups as of its end, if the pipeline has any.
         outdated_from: for each entry, the earliest time at which any pending entry may change its key.
+        live_ends: for each entry, the end of the open live sessions that its events may have started.
         baselines: those of the keys, if the pipeline has a long memory.
         previews: the open windows of its source that count in its early rows (R49).
     """
@@ -60,6 +62,7 @@ class Job:
     first_offsets: I64
     index: TimeIndex
     outdated_from: I64
+    live_ends: I64
     join: JobJoin | None = None
     baselines: Table | None = None
     previews: StageBatch | None = None
@@ -265,6 +268,7 @@ class RepairState:
             index=self._index.copy(),
             join=None if self._former_positions is None else self._former_positions.for_job(),
             outdated_from=self._taken["first"].copy() if self._baselines is None else _outdated_from(keys, entries),
+            live_ends=self._live_ends(key_ids, self._taken["last"]),
             baselines=None if self._baselines is None else self._baselines.of_keys(keys, closed_through),
             previews=None if self._previews is None else self._previews.as_events(),
         )
@@ -306,6 +310,13 @@ class RepairState:
         if self._pipeline.time == "partition":
             is_due |= entries["wake_at"] <= self._aggregation.windows.closed_through
         return is_due
+
+    def _live_ends(self, key_ids: I64, lasts: I64) -> I64:
+        """Return the last end of each key's open sessions that start by a time, if events can be taken from them."""
+        windows = self._aggregation.windows
+        if not (self.finds_keys_first and isinstance(windows, SessionWindows)):
+            return np.full(len(lasts), -ENDLESS)
+        return KeyTimes(*windows.open_spans()).greatest_through(key_ids, lasts)
 
     def _key_hashes(self) -> I64:
         """Return the hashes of the live keys, by id."""

@@ -105,6 +105,11 @@ class SessionWindows(ClosingWindows):
         records = np.flatnonzero(self.arrays.former_starts != NO_TIME)
         return records, self.arrays.former_starts[records]
 
+    def open_spans(self) -> tuple[I64, I64, I64]:
+        """Return key id, start and end of each open session."""
+        sessions = self.arrays.windows[self.arrays.windows["key"] >= 0]
+        return sessions["key"], sessions["start"], sessions["last"] + self.config.size
+
     def _begin_batch(self, inputs: Sequence[Inputs], count: int) -> None:
         words = self.accumulators.as_words(inputs, count)
         self.arrays = self.arrays._replace(record_inputs=words, former_starts=np.full(count, NO_TIME))

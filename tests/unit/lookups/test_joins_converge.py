@@ -2,6 +2,7 @@
 
 import random
 from dataclasses import replace
+from itertools import product
 from typing import Any
 
 import pytest
@@ -69,8 +70,8 @@ def assert_equal_to_sql(pipeline: Pipeline, rows: Any, statement: str, **tables:
     assert sql.differences(pipeline.key, rows, sql.query(statement, **tables)) == [], pipeline.name
 
 
-@pytest.mark.parametrize("window", WINDOWS)
-@pytest.mark.parametrize("seed", SEEDS)
+# In the last two, a live session stays open after the repair of the event that has started it.
+@pytest.mark.parametrize(("window", "seed"), [*product(WINDOWS, SEEDS), ("session", 4), ("session", 10)])
 def test_keys_from_a_lookup(window: str, seed: int) -> None:
     pipelines = [
         totals("by_building", join=METERS, key="building", window=WINDOWS[window]),
