@@ -9,7 +9,7 @@ import pytest
 from fluvial.settings import Settings
 from fluvial.transport.messages import read_to_end
 from support.deployment import separate_deployment
-from support.lookups import METERS, DeployedLookup
+from support.lookups import DEPLOYED, METERS, DeployedLookup
 
 pytestmark = pytest.mark.integration
 
@@ -42,6 +42,25 @@ def test_versions_are_replayed_archived_and_erased(cluster_settings: Settings, t
         assert "0 new versions, 0 replaced" in run("lookups", "load", "meters", archive, "--last-line-wins").out
         records = read_to_end(settings.kafka, settings.kafka.topic(METERS.topic), 1)
         assert sum(record.value() is None for record in records) == count > 0
+
+
+def test_new_field_rebuilds_the_pipelines_with_the_stored_versions(cluster_settings: Settings, tmp_path: Path) -> None:
+    with separate_deployment(cluster_settings, "lookup_changes") as settings:
+        deployed = DeployedLookup(settings, tmp_path, random.Random(2))
+        deployed.load_versions(20)
+        deployed.import_readings()
+        deployed.commands.run("run", "--until-caught-up")
+        deployed.load_versions(10)
+        assert deployed.differences()
+
+        with_owner = 'METERS = Lookup("meters", key="meter", fields={**METERS.fields, "owner": "string"})\nTOTALS ='
+        changed = DEPLOYED.replace("import Pipeline", "import Lookup, Pipeline").replace("TOTALS =", with_owner)
+        (tmp_path / "declaration.py").write_text(changed)
+        applied = deployed.commands.run("apply", "--yes").out
+
+        assert "by_building is up to date" in applied
+        assert "by_tariff is up to date" in applied
+        assert deployed.differences() == []
 
 
 def _history(deployed: DeployedLookup) -> list[str]:
