@@ -21,6 +21,7 @@ async def first_of(*coroutines: Coroutine[Any, Any, object]) -> None:
 
 async def cancel_all(tasks: Sequence[asyncio.Task[Any]]) -> None:
     """Cancel tasks, and wait until they have ended. Their errors are ignored."""
+    repetition: asyncio.TimerHandle | None = None
 
     def cancel() -> None:
         nonlocal repetition
@@ -28,7 +29,6 @@ async def cancel_all(tasks: Sequence[asyncio.Task[Any]]) -> None:
             task.cancel()
         repetition = asyncio.get_running_loop().call_later(REPEAT_SECONDS, cancel)
 
-    repetition: asyncio.TimerHandle | None = None
     cancel()
     try:
         await asyncio.gather(*tasks, return_exceptions=True)
