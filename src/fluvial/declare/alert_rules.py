@@ -5,15 +5,15 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
+from fluvial.declare.durations import HOUR_MS, Duration, convert_durations
 from fluvial.errors import PipelineError
 
 ALERTS_TOPIC = "fluvial.alerts"
 ALERT = "fluvial.Alert"
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_HOUR_MS = 3_600_000
 MAX_DAYS = 366
 # The Avro types of the columns that rules can read.
 _NUMBERS = ("long", "double", ["null", "int"], ["null", "long"], ["null", "double"])
@@ -32,14 +32,29 @@ class Threshold:
 class RateOfChange:
     """The value has changed since the previous row of its key by more than a bound per ``per_ms`` (see `Threshold`).
 
-    Rows whose starts are more than ``within_ms`` apart are not compared; 0 means no limit.
+    Rows whose starts are more than ``within_ms`` apart are not compared; 0 means no limit. Both durations are a
+    ``timedelta`` or milliseconds.
     """
 
     above: float | None = None
     below: float | None = None
-    per_ms: int = _HOUR_MS
+    per_ms: int = HOUR_MS
     within_ms: int = 0
     margin: float = 0.0
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            above: float | None = None,
+            below: float | None = None,
+            per_ms: Duration = ...,
+            within_ms: Duration = 0,
+            margin: float = 0.0,
+        ) -> None: ...
+
+    def __post_init__(self) -> None:
+        _convert_durations(self, "per_ms", "within_ms")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +80,18 @@ class Silence:
     """The key has had no event for ``after_ms`` of the partition's time, which events of other keys and ticks advance."""
 
     after_ms: int
+
+    if TYPE_CHECKING:
+
+        def __init__(self, after_ms: Duration) -> None: ...
+
+    def __post_init__(self) -> None:
+        _convert_durations(self, "after_ms")
+
+
+def _convert_durations(condition: RateOfChange | Silence, *names: str) -> None:
+    # A float stays as it is written: checkpoints know a rule by its text, and would take it for a changed one.
+    convert_durations(condition, *(name for name in names if not isinstance(getattr(condition, name), float)))
 
 
 Condition = Threshold | RateOfChange | ZScore | Silence
