@@ -124,7 +124,11 @@ def located_error(statement: str, error: Node) -> StatementError:
     if str(error.get("position", "")).isdigit():
         before = statement.encode()[: int(error["position"])].decode(errors="ignore").split("\n")
         message = f"line {len(before)}, column {len(before[-1]) + 1}: {message}"
-    return StatementError(message, hint="correct the statement; SHOW TABLES and DESCRIBE list tables and columns")
+    hint = "correct the statement; SHOW TABLES and DESCRIBE list tables and columns"
+    column = message.partition('Referenced column "')[2].partition('"')[0]
+    if column and f'"{column}"' in statement:
+        hint = f"if you mean a text, write '{column}': double quotes name a column; DESCRIBE lists the columns"
+    return StatementError(message, hint=hint)
 
 
 def refused_function(name: str) -> StatementError:

@@ -242,3 +242,8 @@ def test_nothing_remains_of_a_statement(database):
     database.collect("FROM extra", Options(zone="Asia/Tokyo", tables={"extra": pa.table({"n": [1]})}))
     assert "extra" not in database.query("SHOW TABLES")["name"].to_pylist()
     assert database.query("SELECT now()").schema.types[0].tz == "UTC"
+
+
+def test_text_in_double_quotes_is_explained(database):
+    with pytest.raises(StatementError, match="if you mean a text, write 'north'"):
+        database.query('SELECT * FROM series WHERE table_name = "north"')
