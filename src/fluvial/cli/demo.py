@@ -13,7 +13,17 @@ import typer
 FOLDER = Path(".fluvial") / "demo"
 IMAGE = Path(".fluvial") / "demo-data" / "sensors.png"
 KEYS = Path(".fluvial") / "demo-data" / "pseudonyms.keys"
-EVENTS = 600_000
+REGISTRY = Path(".fluvial") / "demo-data" / "sensors.csv"
+LATE_READING = Path(".fluvial") / "demo-data" / "late.csv"
+DECLARATION = "fluvial.cli.demo_declaration"
+SENSORS = 200
+BUILDINGS = ("east", "north", "south", "west")
+# 69 minutes of readings, so that the first hour is final.
+EVENTS = 330_000
+FIRST_HOUR = (
+    "SELECT building, readings::INT AS readings, mean, max FROM building_hour "
+    "WHERE metric = 'temperature' AND window_start = '2026-06-01 06:00' ORDER BY building"
+)
 
 
 def register(app: typer.Typer) -> None:
@@ -29,6 +39,7 @@ def demo(
 
     Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, publishes 39,244 real Wikipedia edits and
     simulated readings of 200 sensors (out of order, some sent twice, some late), aggregates them, and shows the tables.
+    A pipeline of its own joins a lookup table; SQL shows its rows before and after a late reading is repaired.
     Each step is a command that you can run yourself. The servers are stopped at the end.
 
     Example: fluvial demo --keep
@@ -45,9 +56,11 @@ def demo(
         "FLUVIAL_CLUSTER_DIR": str(FOLDER),
         "FLUVIAL_GATEWAY__PSEUDONYM_KEYS": str(KEYS),
         "FLUVIAL_LOG_LEVEL": "warning",
+        "FLUVIAL_WORKER__DECLARATIONS": DECLARATION,
     }
     with progress() as report:
         edits = wikipedia_edits(FOLDER.parent / "demo-data", report)
+    write_inputs()
     # On a new machine, the first worker compiles code for a minute. The steps before it mostly wait for servers.
     compiling = subprocess.Popen(
         ["nice", sys.executable, "-m", "fluvial", "compile"],  # noqa: S607
@@ -58,7 +71,7 @@ def demo(
 
     def step(title: str, *arguments: str) -> None:
         typer.secho(f"\n{title}", bold=True)
-        typer.secho("$ fluvial " + shlex.join(arguments), fg="cyan")
+        typer.secho("$ fluvial " + " ".join(map(quote, arguments)), fg="cyan")
         sys.stdout.flush()
         done = subprocess.run([sys.executable, "-m", "fluvial", *arguments], env=environment, check=False)  # noqa: S603
         if done.returncode != 0:
@@ -66,7 +79,10 @@ def demo(
 
     try:
         step("Real servers on this machine", "up", "--fresh")
+        typer.secho(f"\nA declaration beside the shipped pipelines (worker.declarations = {DECLARATION})", bold=True)
+        typer.echo(Path(__file__).with_name("demo_declaration.py").read_text(encoding="utf-8"), nl=False)
         step("Topics, schemas and tables", "init", "--quiet")
+        step("The building of each sensor", "lookups", "load", "sensors", str(REGISTRY))
         step(
             "Real events: a day of edits in 51 Wikipedias (channel → network, user → author, page → hashtag)",
             "import", "social.posts", str(edits), "--format", "ndjson", "--map", "author_id=user",
@@ -75,7 +91,7 @@ def demo(
         )  # fmt: skip
         step(
             "Simulated events: 200 sensors, up to 90 s out of order, 1 % sent twice",
-            "simulate", "sensors", "--keys", "200", "--events", str(events), "--start", "2026-06-01T06:00:00Z",
+            "simulate", "sensors", "--keys", str(SENSORS), "--events", str(events), "--start", "2026-06-01T06:00:00Z",
             "--disorder", "90", "--duplicates", "0.01",
         )  # fmt: skip
         compiling.wait()
@@ -92,13 +108,20 @@ def demo(
         )  # fmt: skip
         step(
             "The same as a chart",
-            "plot", "sensor_minute", "sensor-0007", "temperature", "--from", "2026-06-01T06:00Z", "--to", "2026-06-01T08:00Z",
+            "plot", "sensor_minute", "sensor-0007", "temperature", "--from", "2026-06-01T06:00Z", "--to", "2026-06-01T07:00Z",
         )  # fmt: skip
         step(
             "As an image, with another sensor",
             "plot", "sensor_minute", "sensor-0007", "temperature", "--key", "sensor-0011,temperature",
-            "--from", "2026-06-01T06:00Z", "--to", "2026-06-01T08:00Z", "--output", str(IMAGE),
+            "--from", "2026-06-01T06:00Z", "--to", "2026-06-01T07:00Z", "--output", str(IMAGE),
         )  # fmt: skip
+        step("SQL: the temperature in each building from 06:00 to 07:00", "sql", FIRST_HOUR)
+        step(
+            "A late event: 99 °C in the east building at 06:03, whose windows have closed",
+            "import", "iot.readings", str(LATE_READING),
+        )  # fmt: skip
+        step("Workers repair the sensor's rows, and then the building's", "run", "--until-caught-up")
+        step("The east building has one more reading, and a new maximum", "sql", FIRST_HOUR)
         step("Where every record went", "ledger")
     finally:
         compiling.kill()
@@ -107,7 +130,7 @@ def demo(
             subprocess.run([sys.executable, "-m", "fluvial", "down"], env=environment, check=False)
     program = program_name()
     if keep:
-        here = f"FLUVIAL_CLUSTER_DIR={FOLDER} {program}"
+        here = f"FLUVIAL_CLUSTER_DIR={FOLDER} FLUVIAL_WORKER__DECLARATIONS={DECLARATION} {program}"
         typer.echo(
             f"\nThe servers are running. View the results in a browser: {here} api\nStop the servers: {here} down"
         )
@@ -115,6 +138,24 @@ def demo(
         typer.echo(
             f"The image is in {IMAGE}. To keep the servers and view the results in a browser: {program} demo --keep"
         )
+
+
+def write_inputs() -> None:
+    """Write the registry of the simulated sensors, and the reading that arrives late."""
+    lines = [f"sensor-{number:04},{BUILDINGS[number % len(BUILDINGS)]}\n" for number in range(SENSORS)]
+    REGISTRY.parent.mkdir(parents=True, exist_ok=True)
+    REGISTRY.write_text("sensor_id,building\n" + "".join(lines), encoding="utf-8")
+    LATE_READING.write_text(
+        "sensor_id,site,metric,event_time,value\nsensor-0000,site-00,temperature,2026-06-01T06:03:05Z,99\n",
+        encoding="utf-8",
+    )
+
+
+def quote(argument: str) -> str:
+    """Quote an argument for a shell, keeping the single quotes of SQL readable."""
+    if "'" in argument and not set(argument) & set('"$`\\!'):
+        return f'"{argument}"'
+    return shlex.quote(argument)
 
 
 def program_name() -> str:

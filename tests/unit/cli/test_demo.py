@@ -1,9 +1,13 @@
+import csv
+import shlex
 import sys
 from pathlib import Path
 
 import pytest
 
-from fluvial.cli.demo import program_name
+from fluvial import testing
+from fluvial.cli.demo import FIRST_HOUR, LATE_READING, REGISTRY, program_name, quote, write_inputs
+from fluvial.cli.demo_declaration import DECLARATION
 
 
 @pytest.fixture
@@ -30,3 +34,23 @@ def test_program_on_the_path_is_named_fluvial(program: Path, monkeypatch: pytest
 def test_module_is_named_with_its_interpreter(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["/somewhere/fluvial/__main__.py", "demo"])
     assert program_name() == f"{sys.executable} -m fluvial"
+
+
+@pytest.mark.parametrize("argument", [FIRST_HOUR, "#en.wikipedia", "it's $HOME", "plain"])
+def test_printed_arguments_can_be_pasted_into_a_shell(argument: str) -> None:
+    assert shlex.split(quote(argument)) == [argument]
+    assert quote(argument).startswith('"') == (argument == FIRST_HOUR)
+
+
+def test_late_reading_is_repaired_in_the_east_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    write_inputs()
+    sensors = list(csv.DictReader(REGISTRY.read_text().splitlines()))
+    (late,) = csv.DictReader(LATE_READING.read_text().splitlines())
+    on_time = [late | {"event_time": f"2026-06-01T{time}:00Z", "value": 20.0} for time in ("06:00", "07:05")]
+
+    result = testing.run(DECLARATION, [*on_time, late | {"value": float(late["value"])}], lookups={"sensors": sensors})
+
+    row = result.tables["building_hour"][0]
+    assert (row["building"], row["readings"], row["max"]) == ("east", 2, 99)
+    assert result.late
