@@ -329,7 +329,7 @@ def _7z_members(file: InputFile) -> Iterator[_Member]:
         import py7zr
     except ImportError:
         raise ImportFileError(
-            f"{file.path} is a 7z archive", hint="unpack it, or install the reader: pip install 'fluvial[7z]'"
+            f"{file.path} is a 7z archive", hint="unpack it, or install the reader: pip install py7zr"
         ) from None
     folder = _TemporaryFile()
     try:

@@ -535,7 +535,7 @@ class WatchSettings(_Section):
 
 
 class TraceSettings(_Section):
-    """OpenTelemetry traces; needs `pip install fluvial[otel]`."""
+    """OpenTelemetry traces; they need the packages of the extra `otel`."""
 
     endpoint: str | None = Field(
         None, description="collector for OTLP over HTTP: http://localhost:4318/v1/traces; unset: off"

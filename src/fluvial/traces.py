@@ -160,7 +160,7 @@ def open_tracer(settings: TraceSettings, service: str) -> Tracer:
     except ImportError:
         raise TraceError(
             "traces.endpoint is set, but OpenTelemetry is not installed",
-            hint="pip install 'fluvial[otel]', or unset it",
+            hint="pip install opentelemetry-sdk opentelemetry-exporter-otlp-proto-http, or unset it",
         ) from None
     import fluvial
 

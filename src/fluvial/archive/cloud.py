@@ -15,7 +15,7 @@ try:
     from obstore.store import from_url
 except ImportError:
     raise ArchiveError(
-        "archives in object stores need the package obstore", hint="install it with: pip install 'fluvial[cloud]'"
+        "archives in object stores need the package obstore", hint="install it with: pip install obstore"
     ) from None
 
 READ_BYTES = 8 << 20

@@ -24,7 +24,7 @@ try:
     from pyiceberg.exceptions import CommitFailedException, NoSuchTableError, RESTError
 except ImportError:
     raise ArchiveError(
-        "Iceberg tables need the package pyiceberg", hint="install it with: pip install 'fluvial[iceberg]'"
+        "Iceberg tables need the package pyiceberg", hint="install it with: pip install pyiceberg"
     ) from None
 
 ARCHIVE = "fluvial.archive"

@@ -81,7 +81,7 @@ def archive(
     Each run continues exactly where the completed files of each partition end. Files are in folders
     topic=T/partition=N/log_date=DATE. Columns: offset, timestamp, timestamp_type, key, value, headers.
 
-    Object stores need `pip install 'fluvial[cloud]'` and credentials in the environment, such as AWS_ACCESS_KEY_ID.
+    Object stores need the package obstore and credentials in the environment, such as AWS_ACCESS_KEY_ID.
 
     Example: fluvial archive iot.readings social.posts --to /srv/archive
     """

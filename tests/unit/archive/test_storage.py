@@ -300,7 +300,7 @@ def test_repeated_upload_is_recognised(place: str) -> None:
 def test_missing_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "fluvial.archive.cloud", raising=False)
     monkeypatch.setitem(sys.modules, "obstore", None)
-    with pytest.raises(ArchiveError, match=r"pip install 'fluvial\[cloud\]'"):
+    with pytest.raises(ArchiveError, match="pip install obstore"):
         storage_at("s3://bucket/folder")
 
 

@@ -66,3 +66,8 @@ def test_every_link_to_a_heading_leads_to_one(page: Path) -> None:
     links = _LINK.findall(_CODE.sub("", page.read_text(encoding="utf-8")))
     targets = [(page.parent / path if path else page, anchor) for path, anchor in links if "://" not in path]
     assert [f"{p.name}#{a}" for p, a in targets if p.suffix == ".md" and p.exists() and a not in anchors(p)] == []
+
+
+def test_nothing_tells_users_to_install_fluvial_from_pypi() -> None:
+    command = re.compile(r"pip install '?fluvial(\[[\w,]+\])?'?(?![\w\[-]| @)")
+    assert [p.name for p in (*PAGES, *SOURCES) if command.search(p.read_text(encoding="utf-8"))] == []
