@@ -31,7 +31,8 @@ COLUMNS = ("window_start", "window_end", *NUMERIC, "final", "generation", "sourc
 WRITTEN_AT_ONCE = 60_000
 
 
-def _fill(session: Any) -> None:
+def fill_table(session: Any) -> None:
+    """Write yesterday's rows of all sensors."""
     insert = prepare_insert(session, KEYSPACE, SENSOR_MINUTE.table)
 
     async def write() -> None:
@@ -56,7 +57,7 @@ def _measured(
 ) -> Measured:
     """Measure the fastest of several runs; a JVM that has just started is still compiling."""
     with empty_table(settings) as session:
-        _fill(session)
+        fill_table(session)
         table = describe_table(session, KEYSPACE, "sensor_minute")
         day = (int(time.time() * 1000) // DAY_MS - 1) * DAY_MS
         begin = datetime.fromtimestamp(day / 1000, UTC)

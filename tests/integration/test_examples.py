@@ -1,4 +1,4 @@
-"""The applications of examples/ print what their READMEs show, and the web page shows their tables."""
+"""The applications of examples/ print what their READMEs show, answer the questions of the guide to SQL, and have a page."""
 
 import shutil
 import sys
@@ -11,6 +11,7 @@ from support.browsing import check_page
 from support.commands import Commands, environment
 from support.deployment import separate_deployment
 from support.markdown import printed_by
+from support.sql_questions import check_questions
 
 EXAMPLES = sorted(script.parent for script in (Path(__file__).parents[2] / "examples").glob("*/run.sh"))
 
@@ -33,6 +34,7 @@ def test_an_example_prints_the_tables_of_its_readme(example, cluster_settings, t
                     queries += 1
                     assert printed.count("\n") > 1
                     assert printed in readme, f"{line} printed\n{printed}"
+        check_questions(example.name, commands)
         commands.run("audit", "--recompute")
         check_page(load_settings(environ=commands.environment, config_file=folder / "fluvial.toml"), folder)
     assert queries >= 2

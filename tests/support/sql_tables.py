@@ -3,6 +3,7 @@
 import itertools
 import random
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
 from pathlib import Path
@@ -13,16 +14,20 @@ import duckdb
 import pyarrow as pa
 from hypothesis import strategies as st
 
+from fluvial.api.access import series_by_id
+from fluvial.api.context import Api
+from fluvial.api.statements import StatementRunner
 from fluvial.declare.graph import Catalog
-from fluvial.query import Page, Query, QueryTable, key_text
-from fluvial.query.tables import SHARDS
+from fluvial.query import Page, Query, QueryTable, key_text, parse_key
+from fluvial.query.tables import SCHEMA, SHARDS
 from fluvial.settings import Settings, SqlSettings, WorkerSettings
 from fluvial.sql import Database
 from fluvial.sql.results import table_schema
 from fluvial.sql.store import SERIES_SCHEMA, Partitions, Reading, SeriesFilter
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.timestamps import ms_from_datetime
-from support.api import FakeReader
+from fluvial.web.keys import Grant
+from support.api import FakeReader, create_api
 
 Row = dict[str, Any]
 
@@ -86,12 +91,15 @@ def random_rows(seed: int = 1) -> dict[str, list[Row]]:
         for s in series[::2]
         for rule, pipeline in (("hot", "sensor_minute"), ("busy", "site_day"))
     ]
-    berlin = [datetime(2026, 3, d, 23 if d < 29 else 22, tzinfo=UTC) for d in (26, 27, 28, 30, 31)]
+    berlin = {d: datetime(2026, 3, d, 23 if d < 29 else 22, tzinfo=UTC) for d in range(26, 32)}
     return {
         "alerts": list(rows(alerts, minute, 2)),
         "fleet_hour": list(rows([{}], hour, 30)),
         "machine_hour": list(rows([{"machine": n} for n in (-1, 0, 7, 10, 2**40)], hour, 8)),
-        "meter_day": [row_of(start, day, meter="flat-1", used=float(n)) for n, start in enumerate(berlin, 1)],
+        "meter_day": [
+            row_of(berlin[d], berlin.get(d + 1, berlin[d] + day) - berlin[d], meter="flat-1", used=float(n))
+            for n, d in enumerate((26, 27, 28, 30, 31), 1)
+        ],
         "sensor_hour": list(rows(series, hour, 10)),
         "sensor_latest": list(rows(series, minute, 1)),
         "sensor_minute": list(rows(series, minute, 14)),
@@ -266,6 +274,7 @@ def conditions(alias: str) -> st.SearchStrategy[str]:
         "{t}.metric {op} 'heat'",
         "{t}.mean {op} 0",
         "{t}.mean IS NULL",
+        "{t}.mean BETWEEN '-inf' AND 'nan' AND {t}.metric <> 'nan'",
         "{t}.count {op} 4",
         "{t}.sensor_id IN (SELECT sensor_id FROM sensor_latest WHERE mean > 0 AND sensor_id {op} {id})",
         t=st.just(alias),
@@ -319,3 +328,26 @@ def statements() -> st.SearchStrategy[str]:
         number=st.sampled_from(["-1", "7", "7.5", "'10'", "1099511627776", "99999999999999999999"]),
         time=_TIMES,
     )
+
+
+def sql_api(
+    database: Database, store: MemoryStore, grants: Mapping[str, Grant] | None, pool: ThreadPoolExecutor
+) -> Api:
+    """Return an API with SQL over tables in memory. ``grants`` are by key; None: it needs no keys."""
+    catalog = energy_catalog()
+    reader = StoreReader({name: list(rows) for name, rows in store.rows.items()})
+    api = create_api(reader, grants=None if grants is None else grants.get, by_id=series_by_id(catalog, ""), pool=pool)
+    api.sql, api.windows = StatementRunner(database), {p.table.name: p.window for p in catalog.pipelines}
+    return api
+
+
+class StoreReader(FakeReader):
+    """Reads `TABLES` for the routes of rows."""
+
+    def tables(self) -> Sequence[QueryTable]:
+        return list(TABLES.values())
+
+    def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
+        entries = sorted(catalogue_of(TABLES[table], self.rows[table]), key=lambda entry: entry["key"])
+        listed = [entry | {"key": parse_key(entry["key"])} for entry in entries if entry["key"].startswith(prefix)]
+        return pa.Table.from_pylist(listed[:limit], SCHEMA)

@@ -287,6 +287,9 @@ def _test_message(settings: "Settings", catalog: "Catalog", mqtt_topic: str) -> 
 def api(
     url: Annotated[str | None, typer.Option(help="The URL to serve, e.g. http://127.0.0.1:8080.")] = None,
     auth: Annotated[str | None, typer.Option(help="keys, or none (only on a loopback address).")] = None,
+    mysql_url: Annotated[
+        str | None, typer.Option(help="Also serve SQL over the MySQL protocol, e.g. at mysql://127.0.0.1:3306.")
+    ] = None,
 ) -> None:
     """Serve results over HTTP, with a web page.
 
@@ -299,12 +302,14 @@ def api(
     from fluvial.run.lifecycle import run_service
     from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({"api.url": url, "api.auth": auth})
+    settings = settings_for({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
     run_service(
         settings,
         run_api(
             settings,
             load_catalog(settings),
-            ready=lambda: typer.echo(f"Serving {settings.api.url}"),
+            ready=lambda: typer.echo(
+                f"Serving {' and '.join(filter(None, [settings.api.url, settings.api.mysql_url]))}"
+            ),
         ),
     )

@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -92,7 +93,8 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
             await asyncio.to_thread(_warm_up)
             log.info("api: %s", api_settings.url)
             try:
-                await _serve(server, live, api_settings)
+                async with _mysql_server(api, statements, api_settings):
+                    await _serve(server, live, api_settings)
             finally:
                 beating.cancel()
     finally:
@@ -100,6 +102,21 @@ async def run_api(settings: Settings, catalog: Catalog, *, ready: Callable[[], N
         pool.shutdown(cancel_futures=True)
         pipeline_view.close()
         close(session)
+
+
+def _mysql_server(api: Api, statements: StatementRunner, api_settings: ApiSettings) -> AbstractAsyncContextManager[Any]:
+    """Return what serves the MySQL protocol during a block, if the settings have an address for it.
+
+    Raises:
+        SettingsError: its packages are not installed.
+    """
+    if api_settings.mysql_url is None:
+        return nullcontext()
+    try:
+        from fluvial.api.mysql.server import mysql_server
+    except ModuleNotFoundError as e:
+        raise SettingsError(f"api.mysql_url needs the package {e.name}", hint="pip install 'mysql-mimic<3.1'") from None
+    return mysql_server(api, statements, api_settings)
 
 
 def _warm_up() -> None:

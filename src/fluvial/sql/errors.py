@@ -7,6 +7,10 @@ class StatementError(QueryError):
     """A statement is invalid, does more than read, or fails on its data."""
 
 
+class NotUnderstoodError(StatementError):
+    """DuckDB cannot parse a statement, or does not know a name in it. Nothing has been read."""
+
+
 class UnknownTableError(StatementError):
     """A statement names a table that does not exist."""
 

@@ -6,6 +6,7 @@ limited and killed. It also has no credentials, and its crash does not end a ser
 
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -30,6 +31,7 @@ MAX_THREADS = 4
 POLL_SECONDS = 0.05
 MAX_MESSAGE_LENGTH = 1_000
 _PROGRAM = Path(__file__).with_name("sandbox_process.py")
+_TEXT_OR_NOT_FINITE = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:nan|inf(?:inity)?)', re.I)
 _INHERITED = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME", "PYTHONDONTWRITEBYTECODE")
 _OUT_OF_MEMORY = ("OutOfMemory", "MemoryError", "Out of Memory", "bad_alloc", "bad allocation")
 
@@ -145,7 +147,10 @@ class Sandbox:
         self._send(request)
         _, text = self._receive(deadline)
         self._is_answering = False
-        return json.loads(text)
+        try:
+            return json.loads(text)
+        except json.JSONDecodeError:  # DuckDB writes constants that JSON lacks as nan and inf
+            return json.loads(_TEXT_OR_NOT_FINITE.sub(lambda match: match[1] or "NaN", text))
 
     def _send(self, message: Any) -> None:
         self._is_answering = True

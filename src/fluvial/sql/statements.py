@@ -8,7 +8,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from fluvial.sql.errors import StatementError
+from fluvial.sql.errors import NotUnderstoodError, StatementError
 
 MAX_LENGTH = 200_000
 FILL_GAPS = "fill_gaps"
@@ -89,7 +89,7 @@ def find_references(statement: str, parsed: Node) -> References:
             if qualifiers == ["information_schema"]:
                 lists_tables = True
             elif qualifiers:
-                raise StatementError(f"there is no schema {'.'.join(qualifiers)}", hint=f"write only {name}")
+                raise NotUnderstoodError(f"there is no schema {'.'.join(qualifiers)}", hint=f"write only {name}")
             else:
                 tables.add(name)
         elif kind == "SHOW_REF" and "query" not in node:
@@ -128,7 +128,7 @@ def located_error(statement: str, error: Node) -> StatementError:
     column = message.partition('Referenced column "')[2].partition('"')[0]
     if column and f'"{column}"' in statement:
         hint = f"if you mean a text, write '{column}': double quotes name a column; DESCRIBE lists the columns"
-    return StatementError(message, hint=hint)
+    return NotUnderstoodError(message, hint=hint)
 
 
 def refused_function(name: str) -> StatementError:

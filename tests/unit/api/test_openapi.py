@@ -8,18 +8,23 @@ from openapi_spec_validator import OpenAPIV31SpecValidator
 
 from fluvial.api.app import api_app
 from fluvial.api.formats import MEDIA_TYPES
+from fluvial.api.statements import StatementRunner
 from support.api import FakeReader, api_client, create_api, minute, served
+from support.sql_tables import MemoryStore, memory_database, random_rows
 
 POOL = ThreadPoolExecutor(2)
 ROWS = {"sensor_minute": [minute("s1", i) for i in range(10)]}
-APP = api_app(create_api(FakeReader(ROWS), pool=POOL, pipeline=lambda: {"topics": []}))
+API_PARTS = create_api(FakeReader(ROWS), pool=POOL, pipeline=lambda: {"topics": []})
+APP = api_app(API_PARTS)
 
 
 @pytest.fixture(scope="module")
 def schema() -> Any:
     import schemathesis
 
-    return schemathesis.openapi.from_asgi("/v1/openapi.json", APP).exclude(path="/v1/live")
+    API_PARTS.sql = StatementRunner(memory_database(MemoryStore(random_rows())))
+    yield schemathesis.openapi.from_asgi("/v1/openapi.json", APP).exclude(path="/v1/live")
+    API_PARTS.sql.close()
 
 
 async def document() -> dict[str, Any]:
