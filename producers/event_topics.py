@@ -37,6 +37,11 @@ class EventField:
     symbols: tuple[str, ...] = ()
 
     @property
+    def is_boolean(self) -> bool:
+        """Whether it is a boolean, which is an integer from 0 to 1 here."""
+        return self.kind == "integer" and self.high == 1
+
+    @property
     def required(self) -> bool:
         """Whether an import must specify a source for this field."""
         return not (self.nullable or self.has_default)

@@ -299,7 +299,7 @@ def to_longs(array: pa.Array, field: EventField, nulls: Sequence[str], invalid: 
 
 
 def _whole_texts(texts: pa.Array, field: EventField, nulls: Sequence[str], invalid: InvalidRows, where: str) -> Longs:
-    if field.high == 1:
+    if field.is_boolean:
         lower = pc.utf8_lower(texts)
         texts = pc.if_else(pc.equal(lower, "true"), "1", pc.if_else(pc.equal(lower, "false"), "0", texts))
         texts = texts.cast(pa.large_string())

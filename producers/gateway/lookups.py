@@ -1,7 +1,6 @@
 """Validation of the versions of lookups that clients send. They take the same way as events, but have other rules."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Mapping
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
@@ -9,7 +8,7 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SchemaSource
 from fluvial.declare.graph import Catalog
 from fluvial.declare.lookup_plans import version_schema
-from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
+from fluvial.declare.lookups import VALID_FROM, Lookup
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import CachedSchemas, EventValidator, ValidatedBatch
@@ -43,11 +42,6 @@ class VersionValidator(EventValidator):
         )
         self.fields = version_fields(lookup)
         self._lookup = lookup
-        self._booleans = {DELETED, *(name for name, kind in lookup.fields.items() if kind == "boolean")}
-
-    def from_objects(self, objects: Sequence[Any], now_ms: int, *, prefix: str = "") -> ValidatedBatch:
-        """See `EventValidator`. Booleans may be true and false, or 1 and 0."""
-        return super().from_objects([self._with_numbers(value) for value in objects], now_ms, prefix=prefix)
 
     def from_json_lines(self, body: bytes, now_ms: int, *, prefix: str = "") -> None:
         """Return None, so that the lines are parsed and passed to `from_objects`."""
@@ -69,11 +63,6 @@ class VersionValidator(EventValidator):
 
     def _record_keys(self, columns: Mapping[str, Column]) -> Spans:
         return new_record_keys(len(columns[self.key]))
-
-    def _with_numbers(self, value: Any) -> Any:
-        if not isinstance(value, dict):
-            return value
-        return value | {name: int(value[name]) for name in self._booleans if isinstance(value.get(name), bool)}
 
 
 def version_validators(settings: Settings, catalog: Catalog, registry: Registry) -> dict[str, EventValidator]:

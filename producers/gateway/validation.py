@@ -368,6 +368,8 @@ def column_from_json(cells: list[Any], field: EventField, invalid: InvalidRows) 
 
 
 def _to_column(cells: list[Any], field: EventField, rules: TimeRules, invalid: InvalidRows) -> Column:
+    if field.is_boolean:
+        cells = [int(cell) if isinstance(cell, bool | np.bool_) else cell for cell in cells]
     try:
         array = pa.array(cells)
     except (pa.ArrowInvalid, pa.ArrowTypeError, OverflowError, UnicodeEncodeError):

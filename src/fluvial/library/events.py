@@ -118,6 +118,4 @@ def _as_json(cells: list[Any], field: EventField) -> list[Any]:
     """Return the values of a field with those that JSON lacks in the form that the gateway takes."""
     if field.kind == "time":
         return [cell.isoformat() if isinstance(cell, datetime) else cell for cell in cells]
-    if field.kind == "integer" and (field.low, field.high) == (0, 1):
-        return [int(cell) if isinstance(cell, bool | np.bool_) else cell for cell in cells]
     return cells

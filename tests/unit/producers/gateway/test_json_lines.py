@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas
+from fluvial.avro.schema import StaticSchemas, read_datum
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.gateway.bodies import _lines, parse_body
 from fluvial.producers.gateway.ingest import SMALL_BATCH_EVENTS
@@ -286,3 +286,10 @@ def test_nothing_is_compiled_after_the_warm_up() -> None:
     script = f"import sys; sys.path += {[str(folder), str(folder.parents[2])]}{SCRIPT}"
     result = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=600)
     assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_a_boolean_field_takes_true_and_false_but_an_integer_does_not():
+    event = {"id": "a", "event_time": NOW_MS, "hashtags": [], "samples": []}
+    events = [event | {"is_open": value} for value in (True, False, 1, None)] + [event | {"count": True}]
+    batch = EVERYTHING.from_objects(events, NOW_MS)
+    assert [read_datum(value, SCHEMA)["is_open"] for value in batch.values.tolist()] == [True, False, True, None]
