@@ -26,8 +26,10 @@ from support.sql_tables import TABLES, sql_api
 from support.waiting import until
 
 SUPPORT = Path(java_programs.__file__).parent
+# As long as a real one, which is longer than the challenge that masks it.
+KEY = "flv_0123abcd_" + "aB3-_xY9" * 5 + "end"
 GRANTS = {
-    "key-of-all": Grant("analysts", tables=("all",)),
+    KEY: Grant("analysts", tables=("all",)),
     "key-of-a": Grant("tenant", prefix="a/", tables=("all",)),
     "key-of-a-device": Grant("device", topics=("iot.readings",)),
 }
@@ -70,7 +72,7 @@ def secured(database, shared_store, tmp_path_factory):
         yield port, authority.ca
 
 
-def connect(port, password="key-of-all", **options):
+def connect(port, password=KEY, **options):
     return pymysql.connect(host="127.0.0.1", port=port, user="anyone", password=password, **options)
 
 
@@ -266,7 +268,7 @@ def test_without_keys_every_password_is_accepted(database, store):
 
 
 def test_sqlalchemy_lists_reflects_and_queries(port, first_row):
-    engine = sqlalchemy.create_engine(f"mysql+pymysql://anyone:key-of-all@127.0.0.1:{port}/fluvial")
+    engine = sqlalchemy.create_engine(f"mysql+pymysql://anyone:{KEY}@127.0.0.1:{port}/fluvial")
     try:
         inspector = sqlalchemy.inspect(engine)
         assert (inspector.get_schema_names(), sorted(inspector.get_table_names())) == (["fluvial"], ALL_TABLES)
@@ -289,8 +291,12 @@ def test_sqlalchemy_lists_reflects_and_queries(port, first_row):
 @pytest.mark.skipif(not shutil.which("mariadb"), reason="needs the command-line client mariadb")
 def test_the_command_line_client(port, secured):
     statements = "SHOW TABLES; DESCRIBE meter_day; SELECT sum(used) FROM meter_day"
-    for address in (["--skip-ssl", f"--port={port}"], [f"--ssl-ca={secured[1]}", f"--port={secured[0]}"]):
-        command = ["mariadb", "--no-defaults", "-h127.0.0.1", "-uanyone", "-pkey-of-all", "-N", *address, "fluvial"]
+    for address in (
+        [f"--port={port}"],
+        ["--skip-ssl", f"--port={port}"],
+        [f"--ssl-ca={secured[1]}", f"--port={secured[0]}"],
+    ):
+        command = ["mariadb", "--no-defaults", "-h127.0.0.1", "-uanyone", f"-p{KEY}", "-N", *address, "fluvial"]
         client = subprocess.run([*command, "-e", statements], capture_output=True, text=True, timeout=120, check=False)
         lines = client.stdout.splitlines()
         assert (lines[: len(ALL_TABLES)], lines[-1:], client.stderr) == (ALL_TABLES, ["15"], "")
@@ -301,7 +307,7 @@ def test_the_command_line_client(port, secured):
 def test_jdbc_lists_tables_and_columns_and_queries(secured, first_row, tmp_path):
     driver = read_lock((SUPPORT / "jdbc.lock").read_text())["jdbc"]
     url = f"jdbc:mysql://127.0.0.1:{secured[0]}/fluvial?sslMode=REQUIRED"
-    printed = java_programs.run_java(SUPPORT / "JdbcClient.java", driver, tmp_path, url, "key-of-all", BY_SENSOR, "b'1")
+    printed = java_programs.run_java(SUPPORT / "JdbcClient.java", driver, tmp_path, url, KEY, BY_SENSOR, "b'1")
     catalogs, tables, columns, keys, rows = printed.splitlines()
     assert (catalogs, tables, keys) == ("catalogs fluvial", " ".join(["tables", *ALL_TABLES]), "keys")
     assert columns.startswith(

@@ -18,6 +18,7 @@ from fluvial.api.problems import ApiError
 
 _SEND_PASSWORD, _ASK_FOR_PUBLIC_KEY = b"\x04", b"\x02"
 _NONCE_BYTES = 20
+_RSA_BITS = 2_048
 
 
 class ApiKeyLogin(AuthPlugin):  # type: ignore[misc]
@@ -39,7 +40,8 @@ class ApiKeyLogin(AuthPlugin):  # type: ignore[misc]
         password = b""
         if auth_info.data.strip(b"\0"):
             password = (yield _SEND_PASSWORD).data
-            if not self._is_encrypted():
+            # MariaDB's client sends it unencrypted if it would have liked TLS. Without TLS, the server is on loopback.
+            if not self._is_encrypted() and (password == _ASK_FOR_PUBLIC_KEY or len(password) == _RSA_BITS // 8):
                 encrypted = (yield _public_key()).data if password == _ASK_FOR_PUBLIC_KEY else password
                 password = _decrypt(encrypted, nonce)
         try:
@@ -83,7 +85,7 @@ def new_nonce() -> bytes:
 
 @cache
 def _private_key() -> rsa.RSAPrivateKey:
-    return rsa.generate_private_key(public_exponent=65_537, key_size=2_048)
+    return rsa.generate_private_key(public_exponent=65_537, key_size=_RSA_BITS)
 
 
 def _public_key() -> bytes:
