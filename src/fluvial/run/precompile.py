@@ -25,10 +25,11 @@ from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.query.cells import load
-from fluvial.records import RecordColumns, StringLists
+from fluvial.records import RecordColumns, Spans, StringLists
 from fluvial.sinks.rows import group_keys, rows_as_bytes, string_list_cells
 from fluvial.stream_apps.warm_up import compile_all
 from fluvial.transport.partitioner import partition_for
+from fluvial.transport.record_batches import null_value_longs
 
 HOUR = timedelta(hours=1)
 SCHEMA = {
@@ -61,6 +62,7 @@ def compile_services() -> None:
     catalog = Catalog([_sample_declaration()])
     compile_all(catalog)
     Regions.of_entries(*np.zeros((3, 1), np.int64))  # `Top` needs it only after many items
+    _read_ticks()
     _run_gateway()
     _run_copier(catalog)
     _run_sink()
@@ -83,6 +85,13 @@ def _sample_declaration() -> Declaration:
         AlertRule("silent", "sample_0", Silence(after_ms=10_000_000)),
     )
     return Declaration((*pipelines, by_number, rollup), alerts=rules, schemas=SCHEMA)
+
+
+def _read_ticks() -> None:
+    """Read from a writable buffer, as after a fetch. numba compiles separately for the read-only ones of the other samples."""
+    none = np.zeros(0, np.int64)
+    empty = Spans(np.zeros(0, np.uint8), none, none)
+    null_value_longs(RecordColumns(TOPIC.name, 0, none, none, empty, empty, none, 0), "tick")
 
 
 def _run_gateway() -> None:
