@@ -11,8 +11,9 @@ import numpy as np
 
 from fluvial.columns import concat_columns, doubles, longs
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
-from fluvial.engine.hashing import Interner, joined
+from fluvial.engine.hashing import Interner
 from fluvial.engine.keys import as_key_text
+from fluvial.engine.stored_columns import compact_strings
 from fluvial.records import I64, U8, Column, Doubles, Longs, Spans, take
 
 NO_VERSION = -1
@@ -35,10 +36,7 @@ class _Texts:
     def take(self, rows: I64) -> Spans:
         numbers = self.numbers.take(rows)
         texts = Spans(self.buffer, self.start.take(numbers), self.length.take(numbers))
-        if len(self.buffer) <= MOST_SHARED_BYTES:
-            return texts
-        nothing = np.zeros(len(rows), np.int64)
-        return replace(joined([texts, Spans(self.buffer, nothing, nothing)], b""), length=texts.length)
+        return texts if len(self.buffer) <= MOST_SHARED_BYTES else compact_strings(texts)
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,11 +35,12 @@ def restore_columns(arrays: Mapping[str, NDArray[Any]]) -> dict[str, Column]:
 
 def _compact(column: Column) -> Column:
     if isinstance(column, StringLists):
-        return StringLists(column.offsets, _compact_strings(column.items))
-    return _compact_strings(column) if isinstance(column, Spans) else column
+        return StringLists(column.offsets, compact_strings(column.items))
+    return compact_strings(column) if isinstance(column, Spans) else column
 
 
-def _compact_strings(strings: Spans) -> Spans:
+def compact_strings(strings: Spans) -> Spans:
+    """Return a copy of strings in a buffer without any other bytes."""
     # Joining with nothing is a compiled copy.
     nothing = Spans(strings.buffer, strings.start, np.zeros_like(strings.length))
     copy = joined([strings, nothing], separator=b"")
