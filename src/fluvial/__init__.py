@@ -46,6 +46,7 @@ _EXPORTS = {
 }
 _MODULE_OF = {name: module for module, names in _EXPORTS.items() for name in names}
 
+# Without the library: `from fluvial import *` in a declaration must not load the services.
 __all__ = [
     "Aggregate",
     "AlertRule",
@@ -60,10 +61,8 @@ __all__ = [
     "External",
     "FieldValue",
     "First",
-    "Fluvial",
     "Hopping",
     "Increase",
-    "InvalidEventsError",
     "Join",
     "Last",
     "Latest",
@@ -85,7 +84,6 @@ __all__ = [
     "Surprise",
     "Table",
     "Threshold",
-    "TimeRange",
     "TimeWeightedMean",
     "Top",
     "Topic",
@@ -126,8 +124,9 @@ if TYPE_CHECKING:
     from fluvial.declare.tables import Table
     from fluvial.declare.topics import Topic
     from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
-    from fluvial.library import Fluvial, InvalidEventsError
-    from fluvial.query import TimeRange
+    from fluvial.library import Fluvial as Fluvial
+    from fluvial.library import InvalidEventsError as InvalidEventsError
+    from fluvial.query import TimeRange as TimeRange
 
 
 def __getattr__(name: str) -> Any:
@@ -138,4 +137,4 @@ def __getattr__(name: str) -> Any:
 
 
 def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+    return sorted({*globals(), *_MODULE_OF})

@@ -47,7 +47,11 @@ def test_bids_have_the_proportions_of_nexmark() -> None:
 def test_the_nexmark_declarations_equal_sql() -> None:
     bids = pa.concat_tables(map(result_table, generate_bids(300_000))).take(np.arange(0, 300_000, 200))
 
-    tables = testing.run(nexmark_pipelines.DECLARATION, bids.to_pylist(), until="2026-06-03T00:00:00Z").tables
+    labels = [{"auction": n, "label": str(n % nexmark.LABELS)} for n in bids["auction"].unique().to_pylist()]
+
+    tables = testing.run(
+        nexmark_pipelines.DECLARATION, bids.to_pylist(), until="2026-06-03T00:00:00Z", lookups={"side_input": labels}
+    ).tables
 
     for name, definition in nexmark.QUERIES.items():
         rows = [

@@ -74,7 +74,9 @@ def test_table_that_does_not_run_can_be_read_by_its_link(opened: OpenedPage) -> 
     ],
 )
 def test_shared_links_to_former_views_work(opened: OpenedPage, former: str, current: str) -> None:
-    opened.go(f"/?view={former}").locator(".readout tbody tr").first.wait_for()
+    # The series of a site have one row each, so they are a list without a chart.
+    shown = ".parts tbody tr" if former.startswith("sites") else ".readout tbody tr"
+    opened.go(f"/?view={former}").locator(shown).first.wait_for()
     assert opened.page.url == f"{opened.api.url}/?view=tables&table={current}"
 
 

@@ -37,6 +37,7 @@ ARGUMENTS = {
     "dead-letters show": ["iot.readings", "0:0"],
     "feed": ["wikimedia"],
     "import": ["iot.readings", "events.csv"],
+    "infer": ["orders"],
     "plot": ["sensor_minute"],
     "promote": ["sensor_minute", "side"],
     "query": ["sensor_minute"],

@@ -12,7 +12,9 @@ from fluvial.errors import PipelineError
 
 
 def test_every_exported_name_is_importable() -> None:
-    assert {name: hasattr(fluvial, name) for name in fluvial.__all__} == dict.fromkeys(fluvial.__all__, True)
+    names = {*fluvial.__all__, *dir(fluvial)}
+    assert "Fluvial" in names
+    assert {name: hasattr(fluvial, name) for name in names} == dict.fromkeys(names, True)
 
 
 def test_unknown_names_are_attribute_errors() -> None:
