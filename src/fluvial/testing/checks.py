@@ -39,8 +39,8 @@ MAX_SHOWN = 5
 MAX_AHEAD_MS = 300_000
 _ORIGIN = ("generation", "source_partition", "source_offset")
 _NOT_IN_BATCH = ("final", *_ORIGIN)
-# What a ledger says about repairs depends on when they were done.
-_REPAIR_COUNTS = ("repaired", "repair_pending", "unrepairable", "repair_due")
+# What a ledger says about repairs depends on when they were done, and whether it holds rows back on the backlog (R33).
+_TIMED_COUNTS = ("repaired", "repair_pending", "unrepairable", "repair_due", "holds_rows")
 
 
 class Checks:
@@ -277,7 +277,7 @@ class Checks:
             for pipeline in declared.plans[state_id.topic].pipelines:
                 if pipeline.name not in ledger:
                     continue
-                actual = {name: count for name, count in ledger[pipeline.name].items() if name not in _REPAIR_COUNTS}
+                actual = {name: count for name, count in ledger[pipeline.name].items() if name not in _TIMED_COUNTS}
                 if lost := ledger[pipeline.name].get("unrepairable"):
                     yield f"I4: {state_id}: {lost} late events of {pipeline.name} are unrepairable, but the log is complete"
                 covered = actual.get("covered", covers)

@@ -27,6 +27,7 @@ RECORDS = st.builds(
     value=TEXTS,
     headers=st.lists(st.tuples(st.text(max_size=3), TEXTS), max_size=3).map(tuple),
     timestamp=st.none() | st.integers(-1, 2**62),
+    partition=st.none(),
 )
 
 
