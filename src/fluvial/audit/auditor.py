@@ -416,18 +416,18 @@ class Auditor:
         lines = read_ledger(self._settings.model_copy(update={"worker": worker}), self._catalog, self._partitions)
         # A join has a line too, in the topic of its two sides. An audit begins with the joined events.
         audited = {(p.source, p.name) for p in self._pipelines}
-        found = {(n.topic, n.partition, n.pipeline): n for n in lines if (n.topic, n.pipeline) in audited}
-        if not found and self._partitions != EVERY_PARTITION:
+        ledger = {(n.topic, n.partition, n.pipeline): n for n in lines if (n.topic, n.pipeline) in audited}
+        if not ledger and self._partitions != EVERY_PARTITION:
             raise AuditError(
                 f"group {worker.group} has no checkpoint of {names} in these partitions",
                 hint="check --partitions; `fluvial ledger --by-partition` lists those that have one",
             )
-        if not found:
+        if not ledger:
             raise AuditError(
                 f"group {worker.group} has no checkpoint of {names} in generation {worker.generation} yet",
                 hint="run `fluvial worker` or `fluvial run`; a worker writes one every few seconds",
             )
-        return found
+        return ledger
 
     def _positions(self, topics: Iterable[str], group: str | None = None) -> list[GroupPosition]:
         return self._progress.positions(group or self._settings.worker.group, topics)

@@ -113,15 +113,15 @@ class Checks:
 
     def _acknowledged_in(self, topic: str) -> Iterator[str]:
         s = self.simulation
-        found = {(r.key, r.value): None for log in s.kafka.topics[topic] for r in log.records}
+        logged = {(r.key, r.value): None for log in s.kafka.topics[topic] for r in log.records}
         for m in s.acknowledged:
-            if (m.topic or s.topic) == topic and (m.key, m.value) not in found:
+            if (m.topic or s.topic) == topic and (m.key, m.value) not in logged:
                 yield f"I1: {m} was acknowledged but is not in the log"
         sent: dict[tuple[bytes | None, bytes | None], int] = {}
         for i, m in enumerate(s.messages):
             sent.setdefault((m.key, m.value), i)
         newest: dict[bytes | None, int] = {}
-        for key, value in found:
+        for key, value in logged:
             i = sent.get((key, value), -1)
             if 0 <= i < newest.get(key, -1):
                 yield f"I5: {s.messages[i]} is after a later message of its key"

@@ -117,13 +117,13 @@ class LogReader:
             TransportError: a request fails.
         """
         try:
-            found = await self._open.getmany(*(TopicPartition(*p) for p in places), timeout_ms=int(1000 * seconds))
+            fetched = await self._open.getmany(*(TopicPartition(*p) for p in places), timeout_ms=int(1000 * seconds))
         except OffsetOutOfRangeError as e:
             [(tp, offset)] = e.args[0].items()
             raise OffsetGoneError((tp.topic, tp.partition), offset) from None
         except KafkaError as e:
             raise TransportError(f"reading from Kafka failed: {e!r}", hint="check Kafka: `fluvial status`") from e
-        return [record.value for records in found.values() for record in records]
+        return [record.value for records in fetched.values() for record in records]
 
     @property
     def _open(self) -> AIOKafkaConsumer:
