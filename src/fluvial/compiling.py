@@ -89,6 +89,25 @@ def store_word(typingctx, array, row, offset, word):
 
 
 @intrinsic
+def copy_bytes(typingctx, target, at, source, start, length):
+    """Copy bytes between contiguous uint8 arrays that don't overlap. ``length`` is not negative. Bounds are not checked.
+
+    The compiler turns a loop into code for long runs, whose set-up takes longer than copying a name.
+    """
+
+    def codegen(context, builder, signature, args):
+        def address(array, index):
+            data = context.make_array(signature.args[array])(context, builder, args[array]).data
+            return builder.gep(data, [args[index]])
+
+        cgutils.raw_memcpy(builder, address(0, 1), address(2, 3), args[4], 1)
+        return context.get_dummy_value()
+
+    is_bytes = all(_is_flat(array) and array.dtype == types.uint8 for array in (target, source))
+    return (types.void(target, types.int64, source, types.int64, types.int64), codegen) if is_bytes else None
+
+
+@intrinsic
 def items_at(typingctx, arrays, index):
     """Return the tuple of one item from each of a tuple of contiguous arrays, which may have different types."""
     items = types.BaseTuple.from_types([array.dtype for array in arrays])

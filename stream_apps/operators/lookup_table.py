@@ -11,9 +11,9 @@ import numpy as np
 
 from fluvial.columns import concat_columns, doubles, longs
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
-from fluvial.engine.hashing import Interner
+from fluvial.engine.hashing import Interner, compact_strings
 from fluvial.engine.keys import as_key_text
-from fluvial.engine.stored_columns import compact_strings
+from fluvial.engine.runs import places_after, run_bounds
 from fluvial.records import I64, U8, Column, Doubles, Longs, Spans, take
 
 NO_VERSION = -1
@@ -49,12 +49,7 @@ class _Order:
 
     def places_after(self, keys: I64, times: I64) -> I64:
         """Return the place after the last version of each key that is valid at or before a time."""
-        low, high = self.bounds[keys], self.bounds[keys + 1]
-        while len(undecided := np.flatnonzero(low < high)):
-            middle = (low[undecided] + high[undecided]) >> 1
-            is_later = self.valid_from[middle] > times[undecided]
-            high[undecided[is_later]], low[undecided[~is_later]] = middle[is_later], middle[~is_later] + 1
-        return low
+        return places_after(self.bounds, self.valid_from, keys, times)
 
     def search(self, keys: I64, times: I64) -> I64:
         """Return the row of that version, or `NO_VERSION`."""
@@ -78,7 +73,7 @@ class _Order:
         widened = replace(self, bounds=np.pad(self.bounds, (0, key_count + 1 - len(self.bounds)), mode="edge"))
         places = widened.places_after(keys[order], valid_from[order])
         return _Order(
-            widened.bounds + np.append(0, np.cumsum(np.bincount(keys, minlength=key_count))),
+            widened.bounds + run_bounds(keys, key_count),
             np.insert(self.valid_from, places, valid_from[order]),
             np.insert(self.rows, places, len(self.rows) + order),
         )

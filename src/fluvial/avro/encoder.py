@@ -13,7 +13,7 @@ import numpy as np
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.schema import ColumnLayout, ColumnSpec, column_layout, parse_type
 from fluvial.columns import read_only, spans_from_strings
-from fluvial.compiling import allocating, inlined, kernel
+from fluvial.compiling import allocating, copy_bytes, inlined, kernel, leading_zeros, non_negative
 from fluvial.errors import SchemaError
 from fluvial.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 
@@ -23,28 +23,23 @@ from fluvial.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, M
 @inlined
 def _width(value):
     rest = np.uint64((value << 1) ^ (value >> 63))
-    width = 1
-    while rest >= np.uint64(128):
-        rest >>= np.uint64(7)
-        width += 1
-    return width
+    return (70 - leading_zeros(rest | np.uint64(1))) // 7
 
 
 @inlined
 def _put(out, at, value):
     rest = np.uint64((value << 1) ^ (value >> 63))
     while rest >= np.uint64(128):
-        out[at] = np.uint8((rest & np.uint64(127)) | np.uint64(128))
+        out[non_negative(at)] = np.uint8(rest | np.uint64(128))
         rest >>= np.uint64(7)
         at += 1
-    out[at] = np.uint8(rest)
+    out[non_negative(at)] = np.uint8(rest)
     return at + 1
 
 
 @inlined
 def _copy(out, at, buffer, start, length):
-    for i in range(length):
-        out[at + i] = buffer[start + i]
+    copy_bytes(out, at, buffer, start, length)
     return at + length
 
 
@@ -128,18 +123,15 @@ def put_longs(out: U8, cursor: I64, first: int, last: int, values: I64, valid: M
 
 
 @kernel
-def put_words(out: U8, cursor: I64, first: int, last: int, words: U8, valid: Mask, null: int) -> None:
-    """Write a column of fixed-width values; ``words`` is uint8[n, width], little-endian."""
-    width = words.shape[1]
+def put_words(out: U8, cursor: I64, first: int, last: int, words: U8, width: int, valid: Mask, null: int) -> None:
+    """Write a column of fixed-width values; ``words`` is uint8[n × width], little-endian."""
     for row in range(first, last):
         at = cursor[row]
         if null >= 0:
             out[at] = 2 * (1 - null) if valid[row] else 2 * null
             at += 1
         if null < 0 or valid[row]:
-            for i in range(width):
-                out[at + i] = words[row, i]
-            at += width
+            at = _copy(out, at, words, row * width, width)
         cursor[row] = at
 
 
@@ -179,18 +171,14 @@ def put_string_lists(
 
 
 @kernel
-def put_word_lists(out: U8, cursor: I64, first: int, last: int, offsets: I64, words: U8) -> None:
-    """Write a column of lists of fixed-width numbers; ``words`` is uint8[items, width]."""
-    width = words.shape[1]
+def put_word_lists(out: U8, cursor: I64, first: int, last: int, offsets: I64, words: U8, width: int) -> None:
+    """Write a column of lists of fixed-width numbers; ``words`` is uint8[items × width]."""
     for row in range(first, last):
         at = cursor[row]
         count = offsets[row + 1] - offsets[row]
         if count > 0:
             at = _put(out, at, count)
-            for item in range(offsets[row], offsets[row + 1]):
-                for i in range(width):
-                    out[at + i] = words[item, i]
-                at += width
+            at = _copy(out, at, words, offsets[row] * width, count * width)
         out[at] = 0
         cursor[row] = at + 1
 
@@ -344,8 +332,8 @@ def _words(c: ColumnSpec, values: F64 | I64) -> U8:
     kind = {"float": "<f4", "boolean": "u1"}.get(c.item.kind, "<f8")
     # The values of nulls are arbitrary: those out of range for float32 would cause a warning.
     with np.errstate(over="ignore", invalid="ignore"):
-        packed = np.ascontiguousarray(values.astype(kind))
-    return packed.view(np.uint8).reshape(len(packed), packed.dtype.itemsize)
+        packed = np.ascontiguousarray(values, kind)
+    return read_only(packed.view(np.uint8))
 
 
 def _column_width(c: ColumnSpec) -> int:
@@ -371,11 +359,11 @@ def _writer(c: ColumnSpec, column: Column) -> tuple[Any, tuple[Any, ...]]:
     if isinstance(column, Longs) and c.item.kind != "boolean":
         return put_longs, (column.values, column.valid, c.null_index)
     if isinstance(column, Longs | Doubles):
-        return put_words, (_words(c, column.values), column.valid, c.null_index)
+        return put_words, (_words(c, column.values), _column_width(c), column.valid, c.null_index)
     if isinstance(column, Spans):
         prefixed = int(c.item.kind != "fixed")
         return put_spans, (read_only(column.buffer), column.start, column.length, c.null_index, prefixed)
     if isinstance(column, StringLists):
         items = column.items
         return put_string_lists, (column.offsets, read_only(items.buffer), items.start, items.length)
-    return put_word_lists, (column.offsets, _words(c, column.items))
+    return put_word_lists, (column.offsets, _words(c, column.items), _column_width(c))

@@ -10,7 +10,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columns import read_only
-from fluvial.compiling import allocating, inlined, kernel, load_word, non_negative, prefetch
+from fluvial.compiling import allocating, copy_bytes, inlined, kernel, load_word, non_negative, prefetch
 from fluvial.engine.layout import CACHED_KEYS, Names
 from fluvial.records import I64, U8, Spans
 
@@ -231,12 +231,13 @@ def _refill(arena, start, length, hashes, table):
 class Interner:
     """Assigns dense ids 0, 1, 2 … to tuples of ``fields`` byte strings."""
 
-    def __init__(self, fields: int = 1) -> None:
+    def __init__(self, fields: int = 1, expected: int = 256) -> None:
+        """Up to ``expected`` tuples, the table does not have to be rebuilt."""
         self.fields = fields
         self.count = 0
-        self._table = np.full(1024, _EMPTY, np.int64)
+        self._table = np.full(1 << max(10, (2 * expected).bit_length()), _EMPTY, np.int64)
         self._arena = np.zeros(1 << 13, np.uint8)
-        self._at = np.zeros(256 * fields + 1, np.int64)
+        self._at = np.zeros(expected * fields + 1, np.int64)
 
     def ids(self, columns: Sequence[Spans]) -> I64:
         """Return the id of each row, int64[n]; −1 where the first field is null."""
@@ -311,8 +312,18 @@ def joined(columns: Sequence[Spans], separator: bytes = b"|") -> Spans:
     total = length.sum(axis=0) + (len(columns) - 1) * len(separator)
     ends = np.cumsum(total)
     out = np.empty(int(ends[-1]) if len(ends) else 0, np.uint8)
-    _join(columns[0].buffer, start, length, np.frombuffer(separator, np.uint8), out)
+    _join(read_only(columns[0].buffer), start, length, np.frombuffer(separator, np.uint8), out)
     return Spans(out, ends - total, total)
+
+
+def compact_strings(strings: Spans) -> Spans:
+    """Return a copy of strings in a buffer without any other bytes."""
+    length = np.maximum(strings.length, 0)
+    ends = np.cumsum(length)
+    out = np.empty(int(ends[-1]) if len(ends) else 0, np.uint8)
+    start = np.array(strings.start, ndmin=2)
+    _join(read_only(strings.buffer), start, length[np.newaxis], np.frombuffer(b"", np.uint8), out)
+    return Spans(out, ends - length, strings.length)
 
 
 @kernel
@@ -324,6 +335,5 @@ def _join(b, start, length, separator, out):
                 for j in range(len(separator)):
                     out[p] = separator[j]
                     p += 1
-            for j in range(length[f, i]):
-                out[p] = b[start[f, i] + j]
-                p += 1
+            copy_bytes(out, p, b, start[f, i], length[f, i])
+            p += length[f, i]

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.engine.hashing import joined
+from fluvial.engine.hashing import compact_strings
 from fluvial.engine.snapshots import part_of, with_prefix
 from fluvial.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 
@@ -37,14 +37,6 @@ def _compact(column: Column) -> Column:
     if isinstance(column, StringLists):
         return StringLists(column.offsets, compact_strings(column.items))
     return compact_strings(column) if isinstance(column, Spans) else column
-
-
-def compact_strings(strings: Spans) -> Spans:
-    """Return a copy of strings in a buffer without any other bytes."""
-    # Joining with nothing is a compiled copy.
-    nothing = Spans(strings.buffer, strings.start, np.zeros_like(strings.length))
-    copy = joined([strings, nothing], separator=b"")
-    return Spans(copy.buffer, copy.start, strings.length)
 
 
 def _arrays_of(column: Column) -> dict[str, NDArray[Any]]:

@@ -5,7 +5,7 @@ Layout: https://kafka.apache.org/documentation/#record
 
 import numpy as np
 
-from fluvial.compiling import inlined, kernel, non_negative
+from fluvial.compiling import copy_bytes, inlined, kernel, non_negative
 from fluvial.records import I64, U8
 
 
@@ -42,8 +42,7 @@ def _string_bytes(length: int) -> int:
 @inlined
 def _write_string(out: U8, at: int, buffer: U8, start: int, length: int) -> int:
     at = _write_varint(out, at, max(length, -1))
-    for i in range(length):
-        out[np.uint64(at + i)] = buffer[np.uint64(start + i)]
+    copy_bytes(out, at, buffer, start, max(length, 0))
     return at + max(length, 0)
 
 
