@@ -10,6 +10,7 @@ from fluvial.declare.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.engine.hashing import Interner
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT
+from fluvial.engine.runs import places_after, run_bounds
 from fluvial.engine.windows import StageBatch
 from fluvial.records import I64, Column, EventColumns, Longs, Mask, is_null, take
 from fluvial.stream_apps.repair.ranges import combine, hash_keys
@@ -59,10 +60,11 @@ def take_events(events: Columns, rows: I64) -> Columns:
 def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64, version: int | None) -> StageBatch:
     """Return the joined event of each left one. ``numbers`` become their offsets; a correction has a ``version``."""
     count, times = len(numbers), values_of(lefts, join.left.event_time)
-    left_keys, right_keys = _key_ids(join, lefts, rights)
+    left_keys, right_keys, key_count = _key_ids(join, lefts, rights)
     right_times = values_of(rights, join.left.event_time)
     order = np.lexsort((values_of(rights, ORIGIN), right_times))
-    candidates = _KeyTimes(right_keys[order], right_times[order])
+    right_keys, right_times = right_keys[order], right_times[order]
+    candidates = _KeyTimes(right_keys, right_times, key_count)
     begin, end = (candidates.count_before(left_keys, bound) for bound in (times, times + join.within_ms + 1))
     is_matched = end > begin
     first = np.full(count, -1)
@@ -70,7 +72,7 @@ def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64
     matches = end - begin
     identities = take(rights[UPSTREAM_IDENTITY_HASH], order)
     assert isinstance(identities, Longs)
-    if (repeats := _Repeats.find(right_keys[order], right_times[order], identities, join.within_ms)) is not None:
+    if (repeats := _Repeats.find(right_keys, right_times, key_count, identities, join.within_ms)) is not None:
         matches -= repeats.count_within(left_keys, times, times + join.within_ms + 1)
 
     columns = {name: lefts[name] for name in join.left_names if name in lefts}
@@ -89,39 +91,44 @@ def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64
     )
 
 
-def _key_ids(join: PlannedJoin, lefts: Columns, rights: Columns) -> tuple[I64, I64]:
-    """Return numbers that are equal for equal keys. As in SQL, a left event with a null equals nothing: it gets −1."""
+def _key_ids(join: PlannedJoin, lefts: Columns, rights: Columns) -> tuple[I64, I64, int]:
+    """Return numbers that are equal for equal keys, and how many there are. As in SQL, a left key with a null equals nothing."""
     sides = (key_spans(side, join.left.on) for side in (lefts, rights))
-    ids = Interner(len(join.left.on)).ids([concat_spans(fields) for fields in zip(*sides, strict=True)])
+    keys = [concat_spans(fields) for fields in zip(*sides, strict=True)]
+    interner = Interner(len(keys), expected=len(keys[0]))
+    ids = interner.ids(keys)
     has_null: Mask = np.any([is_null(lefts[name]) for name in join.left.on], axis=0)
-    return np.where(has_null, -1, ids[: len(has_null)]), ids[len(has_null) :]
+    return np.where(has_null, interner.count, ids[: len(has_null)]), ids[len(has_null) :], interner.count + 1
 
 
 class _KeyTimes:
-    """Instants with small numbers as their keys, sorted by key and time. ``times`` must be ascending."""
+    """Instants with keys from 0 to ``key_count``, sorted by key and time. ``times`` must be ascending."""
 
-    def __init__(self, keys: I64, times: I64) -> None:
-        self._times = times
-        self._stride = len(times) + 1
-        self._codes = np.sort(keys * self._stride + np.arange(len(times)))
+    def __init__(self, keys: I64, times: I64, key_count: int) -> None:
+        # A stable order by key, but several times as fast.
+        bits = len(times).bit_length()
+        self._order = np.sort(keys << bits | np.arange(len(times))) & ((1 << bits) - 1)
+        self._bounds, self._times = run_bounds(keys, key_count), times[self._order]
 
     def count_before(self, keys: I64, times: I64) -> I64:
         """Return how many instants have a smaller key, or the same key and an earlier time."""
-        return np.searchsorted(self._codes, keys * self._stride + np.searchsorted(self._times, times))
+        return places_after(self._bounds, self._times, keys, times - 1)
 
     def position(self, ranks: I64) -> I64:
         """Return where the instants with these ranks were in the arguments."""
-        return self._codes[ranks] % self._stride
+        return self._order[ranks]
 
 
 class _Repeats:
     """Pairs of a right event and its previous repetition. An interval that has both counts one match less."""
 
-    def __init__(self, keys: I64, earlier: I64, later: I64) -> None:
-        self._earlier, self._later = (_KeyTimes(keys[np.argsort(times)], np.sort(times)) for times in (earlier, later))
+    def __init__(self, keys: I64, earlier: I64, later: I64, key_count: int) -> None:
+        self._earlier, self._later = (
+            _KeyTimes(keys[np.argsort(times)], np.sort(times), key_count) for times in (earlier, later)
+        )
 
     @classmethod
-    def find(cls, keys: I64, times: I64, identities: Longs, within_ms: int) -> "_Repeats | None":
+    def find(cls, keys: I64, times: I64, key_count: int, identities: Longs, within_ms: int) -> "_Repeats | None":
         """Return the pairs among events in the order of their times; None if there are none."""
         rows = np.flatnonzero(identities.valid)
         codes = combine(identities.values[rows], keys[rows])
@@ -131,7 +138,7 @@ class _Repeats:
         pairs = np.flatnonzero(np.diff(codes[order]) == 0)
         earlier, later = rows[order[pairs]], rows[order[pairs + 1]]
         is_near = times[later] - times[earlier] <= within_ms
-        return cls(keys[later[is_near]], times[earlier[is_near]], times[later[is_near]])
+        return cls(keys[later[is_near]], times[earlier[is_near]], times[later[is_near]], key_count)
 
     def count_within(self, keys: I64, begins: I64, ends: I64) -> I64:
         """Return the number of pairs in each half-open interval."""

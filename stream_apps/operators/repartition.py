@@ -17,7 +17,7 @@ from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, NO_TIME, PARTITION_TICK
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregation, StageBatch
-from fluvial.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
+from fluvial.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, StageOutput
 from fluvial.stream_apps.operators.windows import WindowOperator
@@ -117,17 +117,25 @@ def copy_events(
     elif rekey.explode is not None:
         item = rekey.explode_as or rekey.explode
         events = _without_repeated_items(_explode(events, rekey.explode, item), item)
-    index = np.arange(len(events)) - np.searchsorted(events.offset, events.offset)
+    index = _places_among_equal(events.offset)
     if selection is not None and not selection.join:  # functions follow the join, which happens after copying
         events = apply_functions(selection, events)
-    rows = np.flatnonzero(events.kind == EVENT)
+    if not (is_event := events.kind == EVENT).all():
+        events, index = take_batch(events, np.flatnonzero(is_event)), index[is_event]
     names = [*rekey.fields, *([rekey.explode_as or rekey.explode] if rekey.explode else [])]
     names += [] if rekey.row_key is None else [UPSTREAM_ROW, UPSTREAM_VERSION]
-    columns = {name: take(events.events.columns[name], rows) for name in names}
-    columns |= upstream_columns(partition, events.offset[rows], index[rows])
+    columns = {name: events.events.columns[name] for name in names}
+    columns |= upstream_columns(partition, events.offset, index)
     if selection is not None:
-        columns["upstream_generation"] = longs(np.full(len(rows), generation))
-    return columns, events.events.longs(event_time).values[rows]
+        columns["upstream_generation"] = longs(np.full(len(events), generation))
+    return columns, events.events.longs(event_time).values
+
+
+def _places_among_equal(ascending: I64) -> I64:
+    """Return for each number how many equal ones precede it."""
+    places = np.arange(len(ascending))
+    is_first = np.append(True, ascending[1:] != ascending[:-1])[: len(ascending)]
+    return places - np.maximum.accumulate(places * is_first)
 
 
 def rows_as_events(key: Sequence[str], columns: Mapping[str, Column], offsets: I64, versions: Longs) -> StageBatch:

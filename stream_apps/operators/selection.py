@@ -40,10 +40,9 @@ class Selection:
 
     def _filter_repeated_copies(self, records: RecordColumns, batch: StageBatch) -> StageBatch:
         events = batch.events
-        tick_generation = null_value_longs(records, GENERATION_HEADER).values[
-            np.searchsorted(records.offset, batch.offset)
-        ]
-        generation = np.where(batch.kind == PARTITION_TICK, tick_generation, events.longs("upstream_generation").values)
+        generation, ticks = events.longs("upstream_generation").values.copy(), batch.kind == PARTITION_TICK
+        tick_rows = np.searchsorted(records.offset, batch.offset[ticks])
+        generation[ticks] = null_value_longs(records, GENERATION_HEADER).values[tick_rows]
         kind = np.where(generation == self._generation, batch.kind, np.uint8(FILTERED))
         origin = np.stack([events.longs(f"upstream_{name}").values for name in ("partition", "offset", "index")])
         _mark_repeated(origin, self.newest_copies, kind)
