@@ -192,6 +192,10 @@ def test_wait_of_fetches_is_read_for_each_request() -> None:
     assert "_fetch_max_wait_ms" in fetcher.Fetcher._get_actions_per_node.__code__.co_names
 
 
+def test_backoff_of_fetches_is_read_for_each_response() -> None:
+    assert "_prefetch_backoff" in fetcher.Fetcher._proc_fetch_request.__code__.co_names
+
+
 def test_client_request_timeout_is_read_when_connecting() -> None:
     assert "_request_timeout_ms" in aiokafka.client.AIOKafkaClient._get_conn.__code__.co_names
     assert "_request_timeout_ms" in aiokafka.AIOKafkaConsumer.__init__.__code__.co_names

@@ -1,10 +1,13 @@
 """How long a broker collects live records before it answers a fetch.
 
 A batch costs milliseconds at every step, however few records it has. Ten fetches per second for each partition would take most of
-a core. So while records keep arriving and the process is busy, fetches wait longer. Single records never do, nor does a backlog:
-a broker answers at once when it has enough bytes.
+a core. So while records keep arriving and the process is busy, fetches wait longer. Single records never do.
+
+In a backlog, fetches hardly wait at all. A broker has one fetch at a time, and one without the partitions whose buffers are full
+would keep them waiting when they have room again.
 """
 
+import math
 import time
 from collections.abc import Callable
 
@@ -13,6 +16,8 @@ BUSY_SHARE = 0.25
 MEASURED_SECONDS = 1.0
 # Records have stopped arriving if there were none for so many waits.
 PAUSE_WAITS = 3
+# The wait after a batch that has left records unread, and for how long it applies.
+BACKLOG_WAIT_MS, BACKLOG_SECONDS = 20, 0.5
 
 
 class FetchPace:
@@ -25,23 +30,31 @@ class FetchPace:
         clock: Callable[[], float] = time.monotonic,
         cpu_clock: Callable[[], float] = time.process_time,
     ) -> None:
-        self.wait_ms = self._shortest_ms = shortest_ms
+        self._live_ms = self._shortest_ms = shortest_ms
         self._longest_ms = longest_ms
         self._clock = clock
         self._cpu_clock = cpu_clock
         self._fetched_at = self._measured_from = clock()
         self._cpu_seconds = cpu_clock()
+        self._backlog_until = -math.inf
 
-    def note_fetch(self, batches: int) -> None:
-        """Adapt the wait after a round of fetches that has returned so many batches."""
+    @property
+    def wait_ms(self) -> int:
+        """The wait of the next fetch."""
+        return min(BACKLOG_WAIT_MS, self._live_ms) if self._clock() < self._backlog_until else self._live_ms
+
+    def note_fetch(self, batches: int, unread_offsets: int = 0) -> None:
+        """Adapt the wait after a round of fetches that has returned so many batches, and left so many offsets after them."""
         now = self._clock()
-        if now - self._fetched_at > PAUSE_WAITS * self.wait_ms / 1000:
-            self.wait_ms, self._measured_from, self._cpu_seconds = self._shortest_ms, now, self._cpu_clock()
+        if unread_offsets:
+            self._backlog_until = now + BACKLOG_SECONDS
+        if now - self._fetched_at > PAUSE_WAITS * self._live_ms / 1000:
+            self._live_ms, self._measured_from, self._cpu_seconds = self._shortest_ms, now, self._cpu_clock()
         elif batches and now - self._measured_from >= MEASURED_SECONDS:
             cpu_seconds = self._cpu_clock()
             share = (cpu_seconds - self._cpu_seconds) / (now - self._measured_from)
             # The fixed costs are inversely proportional to the wait, so this converges to the shortest one that is enough.
-            self.wait_ms = min(max(round(self.wait_ms * share / BUSY_SHARE), self._shortest_ms), self._longest_ms)
+            self._live_ms = min(max(round(self._live_ms * share / BUSY_SHARE), self._shortest_ms), self._longest_ms)
             self._measured_from, self._cpu_seconds = now, cpu_seconds
         if batches:
             self._fetched_at = now

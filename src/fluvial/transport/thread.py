@@ -20,7 +20,7 @@ from faust.types import TP
 from fluvial.errors import TransportError
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.fetch import enable_batches
-from fluvial.transport.fetch_pace import FetchPace
+from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, FetchPace
 
 CLOSE_SECONDS = 10.0
 # After these times, a broker that hangs or is unreachable is abandoned for its successor: a fetch may return megabytes, but a
@@ -115,6 +115,8 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         await super().on_start()
         consumer = self._ensure_consumer()
         enable_batches(consumer._fetcher, self.app.batch_topic_names)
+        # After each response, aiokafka fetches nothing from that broker for up to this time, until all partitions are taken.
+        consumer._fetcher._prefetch_backoff = BACKLOG_WAIT_MS / 1000
         coordinator = consumer._coordinator
         coordinator._push_error_to_user = partial(self._on_not_in_group, coordinator._push_error_to_user)
         coordinator._send_req = partial(self._ask_coordinator, coordinator._send_req)
@@ -221,7 +223,8 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
             return {}  # aiokafka looked for a committed offset before the position was set
         finally:
             self._fetch_deadline = None
-        self._pace.note_fetch(len(found))
+        batches = [record.value for tp in found if tp.topic in self.app.batch_topic_names for record in found[tp]]
+        self._pace.note_fetch(len(found), sum(max(batch.log_end - batch.next_offset, 0) for batch in batches))
         consumer._fetcher._fetch_max_wait_ms = self._pace.wait_ms
         return found
 

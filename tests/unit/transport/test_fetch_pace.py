@@ -44,3 +44,13 @@ def test_wait_is_short_again_when_records_stop() -> None:
     process.now += 2
     process.pace.note_fetch(0)
     assert process.pace.wait_ms == 100
+
+
+def test_fetches_hardly_wait_while_any_partition_has_a_backlog() -> None:
+    process = Process()
+    process.fetch(50, 0.3)
+    process.pace.note_fetch(4, unread_offsets=1)
+    process.fetch(5, 0.02)
+    assert process.pace.wait_ms == 20
+    process.fetch(50, 0.3)
+    assert process.pace.wait_ms == 500
