@@ -2,9 +2,11 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+
+from faust.types import TP
 
 from fluvial.avro.registry import Registry
 from fluvial.declare.graph import Catalog
@@ -22,13 +24,13 @@ from fluvial.sinks.app import Sink
 from fluvial.stream_apps.alert_corrections.service import pending_corrections
 from fluvial.stream_apps.worker import Worker
 from fluvial.traces import traced
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.admin import GroupPosition, GroupProgress
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)
 
-POLL_SECONDS = 0.5
+POLL_SECONDS = 0.2
 # While the worker has so many records of a pipeline left to read, the sink collects its rows.
 BACKFILL_RECORDS = 200_000
 
@@ -141,7 +143,13 @@ async def _caught_up(
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
     while True:
         repair_jobs = worker.repair_jobs
-        await _wait_for_no_lag(progress, settings.worker.group, topics, "worker", report, worker)
+        await _wait_for_no_lag(
+            partial(progress.positions, settings.worker.group, topics),
+            lambda: {tp: stage.next_offset for tp, stage in worker.stages.items()},
+            "worker",
+            report,
+            worker.finish,
+        )
         if pending := sum(repairs.pending for stage in worker.stages.values() for repairs in stage.repairs.values()):
             report(ProgressStep("worker", f"repairing the rows of {pending:,} late events"))
         await worker.repair_all()
@@ -155,7 +163,12 @@ async def _caught_up(
     sink.expects_more = lambda topic: False
     await worker.repair_all()
     await worker.checkpoint()  # for the ledger: a stop may leave out large states
-    await _wait_for_no_lag(progress, settings.sink.group, {t.name for t in sink.app.batch_topics}, "sink", report)
+    await _wait_for_no_lag(
+        partial(progress.positions, settings.sink.group, sink.app.batch_topic_names),
+        lambda: {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()},
+        "sink",
+        report,
+    )
     await worker.split_watch.check_now()
     log.info("caught up: everything that was in the topics is in Cassandra")
 
@@ -169,22 +182,27 @@ def _has_corrections(worker: Worker) -> bool:
 
 
 async def _wait_for_no_lag(
-    progress: GroupProgress,
-    group: str,
-    topics: set[str],
+    group_positions: Callable[[], Sequence[GroupPosition]],
+    own_offsets: Callable[[], Mapping[TP, int]],
     name: str,
     report: ReportProgress,
-    worker: Worker | None = None,
+    finish: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
-    """Return when the group has processed all records, including those that resulted from them."""
+    """Return when a group has processed all records, including those that resulted from them.
+
+    For the partitions of this process, ``own_offsets`` count: it commits them only every few seconds, and when it stops.
+    ``finish`` returns when the results of the processed records are in their topics.
+    """
     ends = None
     while True:
-        positions = await asyncio.to_thread(progress.positions, group, topics)
-        mine = {(tp.topic, tp.partition): s.next_offset for tp, s in worker.stages.items()} if worker else {}
-        lag = sum(p.end - max(mine.get((p.topic, p.partition), p.committed), p.begin) for p in positions)
+        positions = await asyncio.to_thread(group_positions)
+        offsets = own_offsets()
+        lag = sum(max(p.end - max(offsets.get(TP(p.topic, p.partition), p.committed), p.begin), 0) for p in positions)
         report(ProgressStep(name, f"{lag:,} records to go" if lag else "ready: caught up"))
         seen = {(p.topic, p.partition): p.end for p in positions}
         if lag == 0 and seen == ends:
             return
-        ends = seen
+        ends = seen if lag == 0 else None
+        if lag == 0 and finish is not None:
+            await finish()
         await asyncio.sleep(POLL_SECONDS)
