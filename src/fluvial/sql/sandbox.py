@@ -4,6 +4,7 @@ DuckDB's own limits do not hold for everything: one huge list exceeds its memory
 limited and killed. It also has no credentials, and its crash does not end a service.
 """
 
+import itertools
 import json
 import os
 import re
@@ -118,6 +119,8 @@ class Sandbox:
         """Yield the result of the planned statement in parts, at least one. ``read`` runs in this thread, once per scan."""
         self._send(("run", statement, {name: bytes(s.serialize()) for name, s in schemas.items()}, views, types))
         scans: dict[int, Iterator[pa.RecordBatch]] = {}
+        # DuckDB needs about as long to prepare a statement as Cassandra for the rows of a chart, so the two overlap.
+        started = {name: _read_ahead(read(name)) for name in schemas} if len(schemas) == 1 else {}
         while True:
             kind, *content = self._receive(deadline)
             if kind == "done":
@@ -129,7 +132,7 @@ class Sandbox:
                 continue
             table, scan = content
             if scan not in scans:
-                scans[scan] = read(table)
+                scans[scan] = started.pop(table) if table in started else read(table)
             batch = next(scans[scan], None)
             self._send(None if batch is None else (batch.num_rows, _encode(batch)))
 
@@ -222,6 +225,11 @@ class SandboxPool:
                 sandbox.kill()
             while self._idle:
                 self._idle.pop().close()
+
+
+def _read_ahead(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Read the first batch now, and return all."""
+    return itertools.chain(list(itertools.islice(batches, 1)), batches)
 
 
 def _encode(batch: pa.RecordBatch) -> bytes:
