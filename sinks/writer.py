@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import math
 import random
 import time
 from collections import Counter, deque
@@ -38,6 +39,8 @@ REMINDER_SECONDS = 30.0
 COLLECT_SECONDS = 0.0001
 # While more urgent rows wait, a write gets one in so many of the requests in flight. So it is slow, but never stands still.
 YIELDING_SHARE = 16
+# It also yields for so long after they have waited. Otherwise it would fill all requests while their successors are decoded.
+YIELDING_SECONDS = 1.0
 
 
 class Urgency(IntEnum):
@@ -156,6 +159,8 @@ class CassandraWriter:
         self._writing = 0
         # The writes that have batches left to send.
         self._sending = Counter[Urgency]()
+        # When a write has last had to wait for room.
+        self._waited_at: dict[Urgency, float] = {}
         self._moved = asyncio.Event()
         self._answers: deque[_Response] = deque()
         self._woken = False
@@ -243,9 +248,12 @@ class CassandraWriter:
         """Return how many more batches of a write may be sent now."""
         allowed = 1 if self._probing else self._limit.allowed
         room = allowed - self._in_flight
-        if any(writes and urgency > job.urgency for urgency, writes in self._sending.items()):
+        if any(self._is_pressing(urgency) for urgency in Urgency if urgency > job.urgency):
             room = min(room, max(allowed // YIELDING_SHARE, 1) - job.in_flight)
         return max(room, 0)
+
+    def _is_pressing(self, urgency: Urgency) -> bool:
+        return self._sending[urgency] > 0 or self._clock() < self._waited_at.get(urgency, -math.inf) + YIELDING_SECONDS
 
     async def _admit(self, job: _Write) -> None:
         """Wait until another batch may be sent."""
@@ -259,6 +267,7 @@ class CassandraWriter:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(wait or None):
                     await self._moved.wait()
+            self._waited_at[job.urgency] = self._clock()
 
     def _start_request(self, part: _RowRange, attempt: int) -> BatchRequest:
         """Count a batch as in flight, and return the request that the caller must send."""

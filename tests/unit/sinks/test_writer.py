@@ -18,7 +18,7 @@ from fluvial.sinks.flow_control import Backoff, CircuitBreaker
 from fluvial.sinks.packed_batches import PackedBatch, PackedProtocol
 from fluvial.sinks.rows import RowBatches, row_batches
 from fluvial.sinks.tables import result_target
-from fluvial.sinks.writer import CassandraWriter, Urgency
+from fluvial.sinks.writer import YIELDING_SECONDS, CassandraWriter, Urgency
 from support.sink_rows import SMALL, columns_of
 
 AT_ONCE = Backoff(0.001, 0.002)
@@ -129,6 +129,23 @@ async def test_final_rows_overtake_early_ones_which_still_advance() -> None:
     last_final = max(number for number, final in enumerate(is_final) if final)
     assert 16 < is_final[:last_final].count(False) < 50
     assert writer.counts.rows == 2 * early.rows
+
+
+async def test_early_rows_keep_yielding_for_a_moment_after_final_rows_have_waited() -> None:
+    now = [0.0]
+    writer = writer_on(ScriptedSession(), max_in_flight=16, clock=lambda: now[0])
+    await writer.write(batches(200))
+
+    async def first_burst() -> int:
+        writing = asyncio.create_task(writer.try_write(batches(40), Urgency.EARLY))
+        await asyncio.sleep(0)
+        in_flight = writer.counts.in_flight
+        await writing
+        return in_flight
+
+    assert await first_burst() == 1
+    now[0] += YIELDING_SECONDS
+    assert await first_burst() == 16
 
 
 async def test_temporary_failure_is_retried_with_the_same_bytes() -> None:
