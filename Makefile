@@ -105,13 +105,13 @@ types: $(VENV)/.packages
 check: lint types unit ## lint, types and unit tests
 
 bench: $(VENV)/.wheel ## the headline figures, next to Flink's; AGAINST=revision or path adds another release
-	$(BIN)/python tests/bench/run.py --backfill-events 4000000 --backfill-sensors 4000 --live-steps 2 --flink-slots 2 $(if $(AGAINST),--against $(AGAINST))
+	$(BIN)/python tests/bench/run.py --backfill-events 4000000 --backfill-sensors 4000 --live-series 25000 --live-steps 2 --flink-slots 2 $(if $(AGAINST),--against $(AGAINST))
 
 bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, also slow ones
 	$(BIN)/python tests/bench/run.py --suite peers
 
-bench-parts: $(VENV)/.wheel ## benchmark of import, other gateway protocols, sink and queries
-	$(BIN)/python tests/bench/run.py --suite parts
+bench-parts: $(VENV)/.wheel ## benchmark of import, gateway, sink, queries and replay; AGAINST as above
+	$(BIN)/python tests/bench/run.py --suite parts $(if $(AGAINST),--against $(AGAINST))
 
 bench-nexmark: $(VENV)/.wheel ## four queries of Nexmark, with fluvial and with Flink SQL
 	$(BIN)/python tests/bench/run.py --suite nexmark

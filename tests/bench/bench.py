@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import load
-from processes import CatchUp, Run, cpu_seconds, resident_mb, run
+from processes import CatchUp, Run, cpu_seconds, resident_mb, run, stolen_seconds
 from releases import ENVIRONMENT, THIS_RELEASE, Release
 from spans import Span
 from workloads import Input, catalog_of
@@ -159,7 +159,9 @@ class Bench:
         pids = {name: self.server(f"{name.lower()}-1").pid or 0 for name in ("Kafka", "Cassandra")}
         before = {name: cpu_seconds(pid) for name, pid in pids.items()}
         figures: dict[str, float] = {}
+        stolen_before = stolen_seconds()
         yield figures
+        figures["CPU seconds that the host withheld"] = stolen_seconds() - stolen_before
         for name, pid in pids.items():
             figures |= {f"CPU seconds of {name}": cpu_seconds(pid) - before[name], f"MB of {name}": resident_mb(pid)}
 

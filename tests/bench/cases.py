@@ -263,9 +263,6 @@ HEADLINE: Mapping[str, Case] = {
     **_flink_case("flink-long", LONG_LOG, "long"),
     **_worker_case("worker-100k-long", MANY_KEYS_LONG, "100k-long", runs=1),
     **_flink_case("flink-100k-long", MANY_KEYS_LONG, "100k-long"),
-    "gateway-avro": Case(gateway_avro, "gateway", has_releases=True),
-    "gateway-ndjson": Case(gateway_ndjson, "gateway", has_releases=True),
-    "replay": Case(replay.measure_replay, "replay", has_releases=True, prepare=backfill.prepare),
 }
 PEERS: Mapping[str, Case] = {
     **_worker_case("worker-1k", FEW_KEYS, "1k"),
@@ -285,6 +282,9 @@ PEERS: Mapping[str, Case] = {
 PARTS: Mapping[str, Case] = {
     "import-csv": Case(import_csv, "import"),
     "import-parquet": Case(import_parquet, "import"),
+    "gateway-avro": Case(gateway_avro, "gateway", has_releases=True),
+    "gateway-ndjson": Case(gateway_ndjson, "gateway", has_releases=True),
+    "replay": Case(replay.measure_replay, "replay", has_releases=True, prepare=backfill.prepare),
     "gateway-typed": Case(gateway_typed, "gateway", has_releases=True),
     "gateway-mqtt": Case(gateway_mqtt, "gateway"),
     "gateway-baseline": Case(gateway_baseline, "gateway"),

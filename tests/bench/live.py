@@ -248,6 +248,7 @@ def _report(step: Step, servers: dict[str, float], echo: Callable[[str], None]) 
     echo(
         f"  {step.series:,} series: {'in time' if step.is_in_time else 'TOO LATE'}, median {median:.1f} s, p99 {p99:.1f} s; "
         f"sensor_latest outdated for {percentile(step.latest_seconds, 99):.0f} s; CPU seconds {step.cpu_seconds:.0f}, "
-        f"Kafka {servers['CPU seconds of Kafka']:.0f}, Cassandra {servers['CPU seconds of Cassandra']:.0f}; "
+        f"Kafka {servers['CPU seconds of Kafka']:.0f}, Cassandra {servers['CPU seconds of Cassandra']:.0f}, "
+        f"withheld by the host {servers['CPU seconds that the host withheld']:.0f}; "
         f"{step.peak_mb:,.0f} MB; sender up to {step.sender_delay:.1f} s behind"
     )

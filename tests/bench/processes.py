@@ -107,6 +107,11 @@ def cpu_seconds(pid: int) -> float:
     return (int(fields[11]) + int(fields[12])) / TICKS_PER_SECOND
 
 
+def stolen_seconds() -> float:
+    """Return the steal time of a virtual machine. A run with much of it measures the neighbours."""
+    return float(psutil.cpu_times().steal)
+
+
 def peak_mb(pid: int | str) -> float:
     """Return the peak resident memory of a process in MB (10⁶ bytes)."""
     return _status_mb(pid, "VmHWM:")
