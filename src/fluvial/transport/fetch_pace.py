@@ -1,7 +1,8 @@
 """How long a broker collects live records before it answers a fetch.
 
 A batch costs milliseconds at every step, however few records it has. Ten fetches per second for each partition would take most of
-a core. So while records keep arriving and the process is busy, fetches wait longer. Single records never do.
+a core. So while records keep arriving and the process is busy, fetches wait longer. Single records and ticks never do: a longer
+wait would not make their batches fewer.
 
 In a backlog, fetches hardly wait at all. A broker has one fetch at a time, and one without the partitions whose buffers are full
 would keep them waiting when they have room again.
@@ -9,12 +10,14 @@ would keep them waiting when they have room again.
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Hashable
 
 # Fetches wait longer while the process uses more than this share of a core.
 BUSY_SHARE = 0.25
 MEASURED_SECONDS = 1.0
-# Records have stopped arriving if there were none for so many waits.
+# Records keep arriving in a partition if it has a batch again within so many waits, plus the time for a request.
+CONTINUOUS_WAITS, REQUEST_SECONDS = 1.5, 0.1
+# They have stopped arriving if no partition has had that for so many waits.
 PAUSE_WAITS = 3
 # The wait after a batch that has left records unread, and for how long it applies.
 BACKLOG_WAIT_MS, BACKLOG_SECONDS = 20, 0.5
@@ -34,7 +37,8 @@ class FetchPace:
         self._longest_ms = longest_ms
         self._clock = clock
         self._cpu_clock = cpu_clock
-        self._fetched_at = self._measured_from = clock()
+        self._continuous_at = self._measured_from = clock()
+        self._fetched_at: dict[Hashable, float] = {}
         self._cpu_seconds = cpu_clock()
         self._backlog_until = -math.inf
 
@@ -43,18 +47,21 @@ class FetchPace:
         """The wait of the next fetch."""
         return min(BACKLOG_WAIT_MS, self._live_ms) if self._clock() < self._backlog_until else self._live_ms
 
-    def note_fetch(self, batches: int, unread_offsets: int = 0) -> None:
-        """Adapt the wait after a round of fetches that has returned so many batches, and left so many offsets after them."""
+    def note_fetch(self, partitions: Collection[Hashable], unread_offsets: int = 0) -> None:
+        """Adapt the wait after a round of fetches that has returned batches of some partitions, and left offsets after them."""
         now = self._clock()
+        recently = now - CONTINUOUS_WAITS * self._live_ms / 1000 - REQUEST_SECONDS
+        is_continuous = any(self._fetched_at.get(partition, -math.inf) >= recently for partition in partitions)
+        self._fetched_at |= dict.fromkeys(partitions, now)
         if unread_offsets:
             self._backlog_until = now + BACKLOG_SECONDS
-        if now - self._fetched_at > PAUSE_WAITS * self._live_ms / 1000:
+        if now - self._continuous_at > PAUSE_WAITS * self._live_ms / 1000:
             self._live_ms, self._measured_from, self._cpu_seconds = self._shortest_ms, now, self._cpu_clock()
-        elif batches and now - self._measured_from >= MEASURED_SECONDS:
+        elif is_continuous and now - self._measured_from >= MEASURED_SECONDS:
             cpu_seconds = self._cpu_clock()
             share = (cpu_seconds - self._cpu_seconds) / (now - self._measured_from)
             # The fixed costs are inversely proportional to the wait, so this converges to the shortest one that is enough.
             self._live_ms = min(max(round(self._live_ms * share / BUSY_SHARE), self._shortest_ms), self._longest_ms)
             self._measured_from, self._cpu_seconds = now, cpu_seconds
-        if batches:
-            self._fetched_at = now
+        if is_continuous:
+            self._continuous_at = now

@@ -224,7 +224,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         finally:
             self._fetch_deadline = None
         batches = [record.value for tp in found if tp.topic in self.app.batch_topic_names for record in found[tp]]
-        self._pace.note_fetch(len(found), sum(max(batch.log_end - batch.next_offset, 0) for batch in batches))
+        self._pace.note_fetch(found.keys(), sum(max(batch.log_end - batch.next_offset, 0) for batch in batches))
         consumer._fetcher._fetch_max_wait_ms = self._pace.wait_ms
         return found
 

@@ -21,7 +21,7 @@ class Process:
         for _ in range(rounds):
             self.now += self.pace.wait_ms / 1000 + pause
             self.cpu += cpu_per_round
-            self.pace.note_fetch(4)
+            self.pace.note_fetch(range(4))
 
 
 @pytest.mark.parametrize(("cpu_per_round", "wait_ms"), [(0.01, 100), (0.07, 280), (0.3, 500)])
@@ -38,18 +38,27 @@ def test_single_records_do_not_wait_longer_in_a_busy_process() -> None:
     assert process.pace.wait_ms == 100
 
 
+def test_ticks_that_pass_through_the_topics_once_a_second_do_not_wait_longer() -> None:
+    process = Process()
+    for step in range(100):
+        process.now += 0.2
+        process.cpu += 0.08
+        process.pace.note_fetch([f"topic-{step % 5}"])
+    assert process.pace.wait_ms == 100
+
+
 def test_wait_is_short_again_when_records_stop() -> None:
     process = Process()
     process.fetch(50, 0.3)
     process.now += 2
-    process.pace.note_fetch(0)
+    process.pace.note_fetch(())
     assert process.pace.wait_ms == 100
 
 
 def test_fetches_hardly_wait_while_any_partition_has_a_backlog() -> None:
     process = Process()
     process.fetch(50, 0.3)
-    process.pace.note_fetch(4, unread_offsets=1)
+    process.pace.note_fetch(range(4), unread_offsets=1)
     process.fetch(5, 0.02)
     assert process.pace.wait_ms == 20
     process.fetch(50, 0.3)
