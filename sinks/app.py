@@ -44,7 +44,7 @@ _T = TypeVar("_T")
 
 # Per topic: one lane decodes while the other one writes.
 LANES = 2
-FETCH_BYTES = 8 << 20
+FETCH_BYTES = 4 << 20
 BUFFERED_BATCHES = 4
 HAND_OVER_SECONDS = 10.0
 REGISTRY_RETRY_SECONDS = 5.0

@@ -16,9 +16,9 @@ from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import can_join
 
 # Limits of everything that waits or is being written. Batches wait as they were fetched, which is about 70 bytes per row.
-MAX_RECORDS, MAX_BYTES = 1_500_000, 128 << 20
-# Limits of what is written together. It takes about three times its fetched size meanwhile.
-TAKEN_RECORDS, TAKEN_BYTES = 300_000, 24 << 20
+MAX_RECORDS, MAX_BYTES = 1_000_000, 96 << 20
+# Limits of what is written together. It takes about five times its fetched size meanwhile.
+TAKEN_RECORDS, TAKEN_BYTES = 220_000, 16 << 20
 # How long batches may wait although a lane is free, if more are expected.
 MAX_WAIT_SECONDS = 30.0
 # So many records are decoded at a time. Their columns and cells take about 1 KB per row.

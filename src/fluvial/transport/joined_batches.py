@@ -1,5 +1,6 @@
 """Treat consecutive fetched batches of one partition as one. A batch costs milliseconds, however few records it has."""
 
+import mmap
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
@@ -7,9 +8,12 @@ from math import inf
 
 import numpy as np
 
-from fluvial.columns import concat_spans
-from fluvial.records import I64, Mask, RecordColumns, Spans
+from fluvial.records import I64, U8, Mask, RecordColumns, Spans
 from fluvial.transport.fetch import FetchedBatch
+
+# Records are rarely more than this many times as large as their compressed batches.
+EXPANSION = 8
+MAPPED_BYTES = 8 << 20
 
 
 def can_join(batches: Sequence[FetchedBatch], batch: FetchedBatch, max_bytes: int, max_offsets: float = inf) -> bool:
@@ -59,18 +63,34 @@ def read_records(batches: Sequence[FetchedBatch]) -> RecordColumns:
     Raises:
         CorruptRecordBatchError: see `FetchedBatch.columns`.
     """
-    parts = [batch.columns() for batch in batches]
-    if len(parts) == 1:
-        return parts[0]
-    values = concat_spans([part.value for part in parts])
-    shift = values.start - np.concatenate([part.value.start for part in parts])
-    header_start = np.concatenate([part.header_start for part in parts])
-    key_start, key_length = (np.concatenate([getattr(p.key, name) for p in parts]) for name in ("start", "length"))
+    if len(batches) == 1:
+        return batches[0].columns()
+    # One part at a time: the bytes of all of them would exist twice.
+    buffer, used, numbers = _reserve(EXPANSION * sum(batch.size_bytes for batch in batches)), 0, []
+    for batch in batches:
+        part, shift = batch.columns(), used
+        used += len(part.value.buffer)
+        if used > len(buffer):
+            full, buffer = buffer, _reserve(2 * used)
+            buffer[:shift] = full[:shift]
+        buffer[shift:used] = part.value.buffer
+        header_start = np.where(part.header_start < 0, -1, part.header_start + shift)
+        spans = part.key.start + shift, part.key.length, part.value.start + shift, part.value.length
+        numbers.append(np.stack([part.offset, part.timestamp, header_start, *spans]))
+    offset, timestamp, header_start, key_start, key_length, value_start, value_length = np.concatenate(numbers, axis=1)
+    buffer = buffer[:used]
     return replace(
-        parts[-1],
-        offset=np.concatenate([part.offset for part in parts]),
-        timestamp=np.concatenate([part.timestamp for part in parts]),
-        key=Spans(values.buffer, key_start + shift, key_length),
-        value=values,
-        header_start=np.where(header_start < 0, -1, header_start + shift),
+        part,
+        offset=offset,
+        timestamp=timestamp,
+        key=Spans(buffer, key_start, key_length),
+        value=Spans(buffer, value_start, value_length),
+        header_start=header_start,
     )
+
+
+def _reserve(size: int) -> U8:
+    """Return a buffer. A large one only takes the memory that is written, and unlike the heap, returns it when it is deleted."""
+    if size < MAPPED_BYTES:
+        return np.empty(size, np.uint8)
+    return np.frombuffer(mmap.mmap(-1, size, mmap.MAP_PRIVATE), np.uint8)

@@ -184,7 +184,7 @@ class CassandraNode:
             # replica.
             "commitlog_sync": "group",
             "commitlog_sync_group_window": "5ms",
-            # Each write occupies a thread until that sync, so the default of 32 would allow only about 5,000 partitions per second.
+            # Each write occupies a thread until that sync: the default of 32 allows only about 5,000 partitions per second.
             "concurrent_writes": 128,
             "commitlog_total_space": "512MiB",
             "memtable_allocation_type": "offheap_objects",
