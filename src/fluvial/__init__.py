@@ -6,7 +6,7 @@ Everything that a declaration or a client needs is imported from here: ``from fl
 import importlib
 from typing import TYPE_CHECKING, Any
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
 _EXPORTS = {
