@@ -79,7 +79,7 @@ class Release:
     def send_and_read(self, number: int) -> None:
         variables = {name.upper(): f"http://127.0.0.1:{self.pods[name].port('http')}" for name in ("gateway", "api")}
         variables |= {"BROKERS": self.values["settings"]["kafka"]["brokers"], "KEY": self.key}
-        self.office.run_traffic(self.engine, "host", variables, "round", str(number))
+        self.office.run_traffic(self.engine, ["--network=host"], variables, "round", str(number))
 
 
 def _values(office: Office, servers: Settings) -> dict[str, Any]:

@@ -7,7 +7,6 @@ the host's; it covers neither Compose's network nor the published ports.
 import json
 import os
 import subprocess
-import time
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
@@ -23,7 +22,21 @@ from support.office import KEY_OPTIONS, SERVICES, copy_office
 pytestmark = pytest.mark.skipif(not compose_program(), reason="Compose is not installed")
 
 SERVERS = {"kafka-1": "kafka", "registry": "registry", "cassandra-1": "cassandra"}
+# The interval of the Compose file. More frequent checks would use up their retries while a server starts.
+HEALTH_CHECK_SECONDS = 10
 API_URL = "http://127.0.0.1:8090"  # the registry has 8080
+
+
+@dataclass(frozen=True)
+class Network:
+    """The namespace of another container. Podman does not share that container's host names, so they are mounted."""
+
+    mode: str
+    hosts_volume: str
+
+    @property
+    def options(self) -> list[str]:
+        return [f"--network={self.mode}", f"--volume={self.hosts_volume}"]
 
 
 @dataclass(frozen=True)
@@ -39,8 +52,10 @@ class Project:
         with self.log.open("w") as log, output.open("w") as out:
             compose = subprocess.Popen([*self.command, *arguments], env=self.environment, stdout=out, stderr=log)
             while compose.poll() is None:
-                time.sleep(2)
-                self._run_health_checks()
+                try:
+                    compose.wait(HEALTH_CHECK_SECONDS)
+                except subprocess.TimeoutExpired:
+                    self._run_health_checks()
         assert compose.returncode == 0, self.log.read_text()
         return output.read_text()
 
@@ -57,11 +72,14 @@ class Project:
         return Container(self.engine, f"{self.environment['COMPOSE_PROJECT_NAME']}-{service}-1", 0.0)
 
 
-def _override(network: str) -> str:
+def _override(engine: Engine, network: Network) -> str:
     """Return a Compose file that moves the services into a network namespace, where they need different ports."""
     lines = ["services:"]
     for i, service in enumerate((*SERVERS, "init", *SERVICES)):
-        lines += [f"  {service}:", f"    network_mode: {network}", "    ports: !reset []"]
+        lines += [f"  {service}:", f"    network_mode: {network.mode}", "    ports: !reset []"]
+        lines += [f"    volumes: [{json.dumps(network.hosts_volume)}]"]
+        # Cassandra must be able to resolve its host name. With Docker, that is the one of the namespace's owner.
+        lines += ["    hostname: localhost"] if engine.is_podman else []
         if service not in SERVERS:
             variables = {"FLUVIAL_WATCH__PORT": 9464 + i, "FLUVIAL_API__URL": API_URL}
             lines += [f"    image: {IMAGE}", f"    environment: {json.dumps(variables)}"]
@@ -73,14 +91,16 @@ def _override(network: str) -> str:
 
 
 @pytest.fixture
-def network(engine: Engine) -> str:
-    options = ["--network=none", "--init", "--entrypoint=sleep", *(f"--add-host={name}:127.0.0.1" for name in SERVERS)]
-    return f"container:{engine.start('network', options, {}, IMAGE, 'infinity').name}"
+def network(engine: Engine, tmp_path: Path) -> Network:
+    options = ["--network=none", "--hostname=localhost", "--init", "--entrypoint=sleep"]
+    owner = engine.start("network", options, {}, IMAGE, "infinity")
+    (tmp_path / "hosts").write_text(f"127.0.0.1 localhost {' '.join(SERVERS)}\n")
+    return Network(f"container:{owner.name}", f"{tmp_path / 'hosts'}:/etc/hosts:ro,z")
 
 
 @pytest.fixture
-def project(engine: Engine, network: str, tmp_path: Path) -> Iterator[Project]:
-    (tmp_path / "override.yaml").write_text(_override(network))
+def project(engine: Engine, network: Network, tmp_path: Path) -> Iterator[Project]:
+    (tmp_path / "override.yaml").write_text(_override(engine, network))
     command = [*compose_program(), f"--file={ROOT / 'docker/compose.yaml'}", f"--file={tmp_path / 'override.yaml'}"]
     variables = {
         "COMPOSE_PROJECT_NAME": f"fluvial-test-{uuid.uuid4().hex[:6]}",
@@ -117,15 +137,15 @@ def _serve_mysql(project: Project, folder: Path) -> None:
     assert project.container("api").execute("python", "-c", read_protocol_version).strip() == "10"
 
 
-def test_services_process_events_and_stop(project: Project, network: str, tmp_path: Path) -> None:
+def test_services_process_events_and_stop(project: Project, network: Network, tmp_path: Path) -> None:
     office, variables = copy_office(tmp_path), {"BROKERS": "kafka-1:19092"}
     project.compose("up", "--wait", "--no-build", *SERVERS)
-    office.run_traffic(project.engine, network, variables, "source")
+    office.run_traffic(project.engine, network.options, variables, "source")
     project.compose("up", "--wait", "--no-build")
     key = project.compose("run", "--rm", "--no-deps", "-T", "gateway", "keys", "add", "office", *KEY_OPTIONS).strip()
 
     variables |= {"GATEWAY": "http://127.0.0.1:8070", "API": API_URL, "KEY": key}
-    office.run_traffic(project.engine, network, variables, "round", "1")
+    office.run_traffic(project.engine, network.options, variables, "round", "1")
 
     assert [file for service in SERVICES for file in project.container(service).compiled_files()] == []
     _serve_mysql(project, tmp_path)

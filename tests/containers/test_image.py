@@ -51,7 +51,7 @@ class Deployment:
     def send_and_read(self, number: int) -> None:
         addresses = {"GATEWAY": self.url("gateway"), "API": self.url("api"), "KEY": self.key}
         variables = addresses | {"BROKERS": self.variables["FLUVIAL_KAFKA__BROKERS"]}
-        self.office.run_traffic(self.engine, "host", variables, "round", str(number))
+        self.office.run_traffic(self.engine, ["--network=host"], variables, "round", str(number))
 
 
 def _is_ready(client: httpx.Client) -> bool:

@@ -118,6 +118,13 @@ class Engine:
         self._cleanup.callback(subprocess.run, [self.program, "volume", "rm", volume], capture_output=True, check=False)
         return volume
 
+    def empty_volume(self) -> str:
+        """Return a new volume that all users can write to, like an emptyDir. A tmpfs would get the mode of the image's folder."""
+        volume = self.new_volume()
+        options = "--rm", "--network=none", "--user=0", f"--volume={volume}:/mnt", "--entrypoint=chmod"
+        self.call("run", *options, IMAGE, "777", "/mnt")
+        return volume
+
     def volume(self, files: Mapping[str, bytes], mode: int, group: int) -> str:
         """Return a new volume with files of root, linked as Kubernetes does for Secrets and ConfigMaps."""
         archive = io.BytesIO()

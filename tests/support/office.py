@@ -2,7 +2,7 @@
 
 import shutil
 import uuid
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,9 +25,11 @@ class Office:
     folder: Path
     prefix: str
 
-    def run_traffic(self, engine: Engine, network: str, variables: Mapping[str, str], *arguments: str) -> None:
-        """Run traffic.py to its end."""
-        options = f"--network={network}", f"--volume={self.folder}:/office:ro,z", "--entrypoint=python"
+    def run_traffic(
+        self, engine: Engine, network: Sequence[str], variables: Mapping[str, str], *arguments: str
+    ) -> None:
+        """Run traffic.py to its end. ``network`` are the engine's options with which it reaches the services."""
+        options = *network, f"--volume={self.folder}:/office:ro,z", "--entrypoint=python"
         container = engine.start("traffic", options, variables, IMAGE, "/office/traffic.py", *arguments)
         assert container.wait() == 0, container.logs()
 
@@ -69,7 +71,7 @@ def office_on(servers: Settings, engine: Engine, folder: Path) -> Iterator[Offic
     """Yield a copy whose source topic exists. Afterwards, remove all containers, and its topics and tables."""
     office = copy_office(folder)
     try:
-        office.run_traffic(engine, "host", {"BROKERS": servers.kafka.brokers}, "source")
+        office.run_traffic(engine, ["--network=host"], {"BROKERS": servers.kafka.brokers}, "source")
         yield office
     finally:
         engine.close()

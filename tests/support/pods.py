@@ -76,7 +76,7 @@ def _volume_options(plane: ControlPlane, engine: Engine, spec: Mapping[str, Any]
     for mount in spec["containers"][0]["volumeMounts"]:
         volume = volumes[mount["name"]]
         if "emptyDir" in volume:
-            options.append(f"--tmpfs={mount['mountPath']}:mode=777")
+            options.append(f"--volume={engine.empty_volume()}:{mount['mountPath']}:nocopy")
             continue
         if source := volume.get("secret"):
             files = _secret(plane, source["secretName"])
