@@ -13,7 +13,7 @@ PROCESSES ?= 5
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test check lint types unit integration soak faults faults-of-servers containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test check lint types unit integration soak endurance upgrade faults faults-of-servers containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
@@ -80,6 +80,12 @@ integration: $(VENV)/.wheel ## tests with real servers
 soak: $(VENV)/.wheel ## long trials with new seeds: MINUTES=60; failures are stored and become part of `make test`
 	$(BIN)/python tests/soak.py $(if $(MINUTES),--minutes $(MINUTES))
 
+endurance: $(VENV)/.wheel ## one deployment on three brokers and nodes, under load and faults: MINUTES=120 SEED=17
+	MINUTES=$(MINUTES) SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/endurance.py
+
+upgrade: $(VENV)/.wheel ## upgrade a running deployment of version 0.1: FROM=revision or path
+	FROM=$(FROM) $(BIN)/pytest -q -s tests/faults/upgrade.py
+
 faults: $(VENV)/.wheel ## fault injection with a report: TRIALS=20 or MINUTES=60, ROW=4 SEED=17
 	$(BIN)/python tests/faults/run.py $(if $(ROW),--row $(ROW)) $(if $(SEED),--seed $(SEED)) $(if $(TRIALS),--trials $(TRIALS)) $(if $(MINUTES),--minutes $(MINUTES))
 
@@ -113,7 +119,7 @@ bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, 
 bench-parts: $(VENV)/.wheel ## benchmark of import, gateway, sink, queries and replay; AGAINST as above
 	$(BIN)/python tests/bench/run.py --suite parts $(if $(AGAINST),--against $(AGAINST))
 
-bench-nexmark: $(VENV)/.wheel ## four queries of Nexmark, with fluvial and with Flink SQL
+bench-nexmark: $(VENV)/.wheel ## five queries of Nexmark, with fluvial and with Flink SQL
 	$(BIN)/python tests/bench/run.py --suite nexmark
 
 bench-costs: $(VENV)/.wheel ## benchmark of the worker with more keys, more partitions and other windows

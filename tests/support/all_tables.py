@@ -94,11 +94,11 @@ def random_event(rng: random.Random, topic: str, time: int) -> Event:
     return TOPICS[topic][1](rng, time) | {"event_time": time}
 
 
-def _by(size_ms: int) -> str:
+def window_of(size_ms: int) -> str:
     return f"event_time // {size_ms} * {size_ms} AS window_start, window_start + {size_ms} AS window_end"
 
 
-def _local(unit: str) -> str:
+def local_window(unit: str) -> str:
     start = f"date_trunc('{unit}', timezone('Europe/Berlin', timezone('UTC', epoch_ms(event_time))))::TIMESTAMP"
     begin, end = (f"epoch_ms(timezone('Europe/Berlin', {start} + INTERVAL {later} {unit}))" for later in (0, 1))
     return f"{begin} AS window_start, {end} AS window_end"
@@ -131,27 +131,27 @@ _VALUES = """count(*) AS count, sum(value) AS sum, avg(value) AS mean, min(value
 _QUANTILES = ", ".join(f"list_sort(list(value))[1 + floor(0.{q} * (count(*) - 1))::INT] AS p{q}" for q in (50, 95, 99))
 _AUTHORS = 'count(*) AS count, count(DISTINCT author_id) AS "distinct"'
 _TAGGED = "(SELECT *, unnest(hashtags) AS hashtag FROM posts)"
-_HASHTAG_HOUR = f"""SELECT network, hashtag, {_by(HOUR_MS)}, count(*) AS posts, count(DISTINCT author_id) AS authors
+_HASHTAG_HOUR = f"""SELECT network, hashtag, {window_of(HOUR_MS)}, count(*) AS posts, count(DISTINCT author_id) AS authors
     FROM {_TAGGED} GROUP BY ALL"""
 _HASHTAG_SURPRISE = _surprise("network, hashtag", _HASHTAG_HOUR)
-_METER_HOUR = f"""SELECT meter, {_by(HOUR_MS)}, sum(step) AS used, max(power) AS peak FROM (
+_METER_HOUR = f"""SELECT meter, {window_of(HOUR_MS)}, sum(step) AS used, max(power) AS peak FROM (
     SELECT *, coalesce(total - lag(total) OVER (PARTITION BY meter ORDER BY event_time), 0) AS step FROM meters) GROUP BY ALL"""
-_METER_DAY = f"""SELECT meter, {_local("day")}, sum(used) AS used, max(peak) AS peak, count(*) AS hours
+_METER_DAY = f"""SELECT meter, {local_window("day")}, sum(used) AS used, max(peak) AS peak, count(*) AS hours
     FROM {_rows(_METER_HOUR)} GROUP BY ALL"""
 _SCORE = "CASE text " + " ".join(f"WHEN '{text}' THEN {score}" for text, score in TEXT_SCORES.items()) + " END::DOUBLE"
-_TAG_HOUR = f"""SELECT tag AS hashtags, {_by(HOUR_MS)}, count(*) AS posts, count(DISTINCT author) AS authors,
+_TAG_HOUR = f"""SELECT tag AS hashtags, {window_of(HOUR_MS)}, count(*) AS posts, count(DISTINCT author) AS authors,
     avg(score) AS sentiment, count(*) FILTER (score < 0) AS negative
     FROM (SELECT * EXCLUDE (hashtags), unnest(hashtags) AS tag, {_SCORE} AS score FROM chats) GROUP BY ALL"""
 _TAG_SURPRISE = _surprise("hashtags", _TAG_HOUR)
 
 STATEMENTS = {
-    "sensor_minute": f"SELECT sensor_id, metric, {_by(MINUTE_MS)}, {_VALUES}, {_QUANTILES} FROM readings GROUP BY ALL",
-    "sensor_hour": f"SELECT sensor_id, metric, {_by(HOUR_MS)}, {_VALUES}, {_QUANTILES} FROM readings GROUP BY ALL",
-    "site_day": f"SELECT site, sensor_id, metric, {_by(DAY_MS)}, {_VALUES} FROM readings GROUP BY ALL",
+    "sensor_minute": f"SELECT sensor_id, metric, {window_of(MINUTE_MS)}, {_VALUES}, {_QUANTILES} FROM readings GROUP BY ALL",
+    "sensor_hour": f"SELECT sensor_id, metric, {window_of(HOUR_MS)}, {_VALUES}, {_QUANTILES} FROM readings GROUP BY ALL",
+    "site_day": f"SELECT site, sensor_id, metric, {window_of(DAY_MS)}, {_VALUES} FROM readings GROUP BY ALL",
     "sensor_latest": """SELECT sensor_id, metric, event_time AS window_start, value, unit, site FROM readings
         QUALIFY event_time = max(event_time) OVER (PARTITION BY sensor_id, metric)""",
-    "network_minute": f"SELECT network, {_by(MINUTE_MS)}, {_AUTHORS} FROM posts GROUP BY ALL",
-    "hashtag_minute": f"SELECT network, hashtag, {_by(MINUTE_MS)}, {_AUTHORS} FROM {_TAGGED} GROUP BY ALL",
+    "network_minute": f"SELECT network, {window_of(MINUTE_MS)}, {_AUTHORS} FROM posts GROUP BY ALL",
+    "hashtag_minute": f"SELECT network, hashtag, {window_of(MINUTE_MS)}, {_AUTHORS} FROM {_TAGGED} GROUP BY ALL",
     "trending_hour": f"""SELECT network, window_start, window_end, sum(posts) AS sum,
         list(hashtag ORDER BY posts DESC, hashtag) AS top, list(posts ORDER BY posts DESC) AS top_counts
         FROM ({_HASHTAG_HOUR}) GROUP BY ALL""",
@@ -168,20 +168,20 @@ STATEMENTS = {
         GROUP BY author_id, session""",
     "meter_hour": _METER_HOUR,
     "meter_day": _METER_DAY,
-    "meter_month": f"""SELECT meter, {_local("month")}, sum(used) AS used, max(peak) AS peak, count(*) AS days
+    "meter_month": f"""SELECT meter, {local_window("month")}, sum(used) AS used, max(peak) AS peak, count(*) AS days
         FROM {_rows(_METER_DAY)} GROUP BY ALL""",
-    "building_day": f"""SELECT if(meter = 'flat-0', 'east', 'north') AS building, {_local("day")}, sum(used) AS used
+    "building_day": f"""SELECT if(meter = 'flat-0', 'east', 'north') AS building, {local_window("day")}, sum(used) AS used
         FROM {_rows(_METER_HOUR)} GROUP BY ALL""",
     "tag_hour": _TAG_HOUR,
     "tag_surprise": _TAG_SURPRISE,
     "trends": f"SELECT window_start, window_end, {_trends('hashtags', 3)} AS trends FROM ({_TAG_SURPRISE}) GROUP BY ALL",
-    "station_hour": f"""SELECT station, {_by(HOUR_MS)}, count(*) AS observations, avg(temperature) AS temperature,
+    "station_hour": f"""SELECT station, {window_of(HOUR_MS)}, count(*) AS observations, avg(temperature) AS temperature,
         max(temperature) AS high, avg(humidity) AS humidity, max(wind_speed) AS gust,
         degrees(atan2(sum(sin(radians(wind_direction))), sum(cos(radians(wind_direction))))) AS direction
         FROM observations GROUP BY ALL""",
     "fleet_hour": f"""SELECT window_start, window_end, count(*) AS stations, sum(total) / nullif(sum(n), 0) AS temperature,
         coalesce((list(station ORDER BY high DESC) FILTER (high NOT NULL))[:5], []) AS hottest FROM (
-            SELECT station, {_by(HOUR_MS)}, sum(temperature) AS total, count(temperature) AS n, max(temperature) AS high
+            SELECT station, {window_of(HOUR_MS)}, sum(temperature) AS total, count(temperature) AS n, max(temperature) AS high
             FROM observations GROUP BY ALL) GROUP BY ALL""",
     "station_latest": """SELECT station, event_time AS window_start, temperature, humidity, wind_speed FROM observations
         QUALIFY event_time = max(event_time) OVER (PARTITION BY station)""",
@@ -191,13 +191,15 @@ _NAMES = dict(zip(("readings", "posts", "meters", "chats", "observations"), TOPI
 _TOLERANCES = {**{f"p{q}": {"rel": 0.0101} for q in (50, 95, 99)}, "direction": {"abs": 0.501}, "used": {"abs": 1e-6}}
 
 
-def expected_tables(events: Mapping[str, Sequence[Event]]) -> dict[str, list[dict[str, Any]]]:
+def expected_tables(
+    events: Mapping[str, Sequence[Event]], statements: Mapping[str, str] = STATEMENTS
+) -> dict[str, list[dict[str, Any]]]:
     """Return the rows of all tables for the events of each topic, which may be in any order and have duplicates."""
     distinct = {
         name: query("SELECT *, count(*) AS copies FROM events GROUP BY ALL", events=events[topic])
         for name, topic in _NAMES.items()
     }
-    tables = {table: query(statement, **distinct) for table, statement in STATEMENTS.items()}
+    tables = {table: query(statement, **distinct) for table, statement in statements.items()}
     for row in (row for rows in tables.values() for row in rows):
         row |= {name: pytest.approx(row[name], **_TOLERANCES[name]) for name in row.keys() & _TOLERANCES.keys()}
     return tables

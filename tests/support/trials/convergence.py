@@ -4,55 +4,41 @@ A plain Kafka producer sends history in random order and with duplicates during 
 """
 
 import asyncio
-import io
 import random
-import threading
-import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import fastavro
-from confluent_kafka import Producer
-
 from fluvial.alerts.check import check_alerts
 from fluvial.alerts.stored import time_range
-from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
-from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.graph import Catalog
+from fluvial.cluster import LocalCluster
 from fluvial.declare.pipelines import Pipeline
 from fluvial.oracle.comparison import TableReader
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import GroupProgress
-from fluvial.transport.record_batches import TICK_HEADER
 from support.all_tables import (
     BACKDATED_BUILDINGS,
     EXAMPLES,
     FIRST_BUILDINGS,
-    STATEMENTS,
     TOPICS,
     Event,
     expected_tables,
-    random_event,
     table_differences,
 )
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.programs import FLUVIAL
+from support.trials.plain_producer import PlainProducer
 from support.trials.readers import archived_rows, streamed_rows
 from support.trials.report import Outcome
 from support.trials.trial import START_SECONDS, Trial
 
-STEP_SECONDS = 0.1
-DUPLICATES = 0.1
 MAX_SHOWN = 3
 OF_OTHER_READERS = ("author_sessions", "trending_hour")
-# After this time, even the windows of months have closed.
-CLOSING_MS = 200 * DAY_MS
 RULES = """
 from fluvial import AlertRule, Declaration, RateOfChange, Threshold, ZScore
 
@@ -79,120 +65,82 @@ class Size:
     converge_seconds: float
 
 
-class PlainProducer(threading.Thread):
-    """Sends live events of all topics until it is stopped, and their history once ``with_history`` is set.
-
-    It uses nothing of fluvial but the registered schemas.
-    """
-
-    def __init__(self, settings: Settings, catalog: Catalog, size: Size, rng: random.Random) -> None:
-        super().__init__(name="plain-producer", daemon=True)
-        self._kafka, self._rng = settings.kafka, rng
-        self._producer = Producer(
-            {"bootstrap.servers": settings.kafka.brokers, "partitioner": "murmur2_random", "enable.idempotence": True}
-        )
-        self._schemas = {topic: catalog.schema_of(topic) for topic in TOPICS}
-        with Registry(settings.registry) as registry:
-            self._ids = {t: registry.schema_id(f"{self._kafka.topic(t)}-value", s) for t, s in self._schemas.items()}
-        self._history = [(topic, event) for topic in TOPICS for event in self._draw_history(topic, size)]
-        rng.shuffle(self._history)
-        self._per_step = int(len(self._history) * STEP_SECONDS / size.seconds) + 1
-        self.sent: dict[str, list[Event]] = {topic: [] for topic in TOPICS}
-        self.errors: list[str] = []
-        self.with_history, self.stopped = threading.Event(), threading.Event()
-
-    @property
-    def has_history(self) -> bool:
-        """Whether some history is not sent yet."""
-        return bool(self._history)
-
-    def run(self) -> None:
-        """Send events at every step."""
-        while not self.stopped.wait(STEP_SECONDS):
-            now = time.time_ns() // 1_000_000
-            for topic in TOPICS:
-                self._send(topic, random_event(self._rng, topic, now))
-            for _ in range(min(self._per_step * self.with_history.is_set(), len(self._history))):
-                self._send(*self._history.pop())
-            self._producer.poll(0)
-
-    def close_windows(self) -> None:
-        """Stop, and let so much time pass for the workers that all windows close."""
-        self.stopped.set()
-        self.join()
-        headers = [(TICK_HEADER, b"%d" % (time.time_ns() // 1_000_000 + CLOSING_MS))]
-        for topic in TOPICS:
-            for partition in range(self._kafka.partitions):
-                self._producer.produce(self._kafka.topic(topic), partition=partition, headers=headers)
-        assert self._producer.flush(60) == 0
-
-    def _draw_history(self, topic: str, size: Size) -> list[Event]:
-        now = time.time_ns() // 1_000_000
-        times = self._rng.sample(range(now - size.hours * HOUR_MS, now), size.history)
-        events = [random_event(self._rng, topic, at) for at in times]
-        return events + self._rng.choices(events, k=int(DUPLICATES * len(events)))
-
-    def _send(self, topic: str, event: Event) -> None:
-        value = io.BytesIO()
-        value.write(b"\0" + self._ids[topic].to_bytes(4, "big"))
-        fastavro.schemaless_writer(value, self._schemas[topic], event)
-        key = event[TOPICS[topic][0]].encode()
-        self._producer.produce(self._kafka.topic(topic), value.getvalue(), key, on_delivery=self._note_error)
-        self.sent[topic].append(event)
-
-    def _note_error(self, error: object, _: object) -> None:
-        if error is not None:
-            self.errors.append(str(error))
-
-
-def _store_buildings(commands: Commands, buildings: dict[str, str]) -> None:
-    for meter, building in buildings.items():
-        commands.run("lookups", "set", "meters", meter, f"building={building}", "--valid-from", "1970-01-01")
-
-
 class ConvergenceTrial(Trial):
     """Workers, a sink and a ticker with their default settings, except for shorter sessions and checkpoint intervals."""
 
-    def __init__(self, size: Size, seed: int, settings: Settings, folder: Path) -> None:
-        super().__init__(Outcome(0, "history in random order", seed), settings, folder)
+    ROW, TITLE = 28, "history in random order; SIGKILL workers and sinks"
+
+    def __init__(
+        self, size: Size, seed: int, settings: Settings, folder: Path, cluster: LocalCluster | None = None
+    ) -> None:
+        super().__init__(Outcome(self.ROW, self.TITLE, seed), settings, folder, cluster)
         self.size = size
+        self.workers = [f"worker-{number}" for number in range(size.workers)]
+        self.commands: Commands
 
     def run_phases(self, stack: ExitStack) -> None:
         """Send everything during the kills, and wait until the tables equal SQL and the alerts follow from them."""
-        (self.folder / "rules.py").write_text(RULES)
+        self._separate(stack)
+        self._declare(EXAMPLES)
+        for name in (*self.workers, "sink", "ticker"):
+            self._start_service(name)
+        producer = self._start_producer(stack)
+        self._kill_repeatedly(self.workers)
+        self._finish_sending(producer)
+        self._require_convergence(producer.sent, expected_tables(producer.sent))
+
+    def _separate(self, stack: ExitStack, session_seconds: float = 6.0) -> None:
+        """Use topics, groups and a keyspace of its own."""
         self.settings = configured(
             stack.enter_context(separate_deployment(self.settings, "converge")),
-            kafka={"partitions": self.size.partitions, "session_seconds": 6.0},
-            worker={"declarations": ",".join([*EXAMPLES, str(self.folder / "rules.py")])},
+            kafka={"partitions": self.size.partitions, "session_seconds": session_seconds},
         )
         stack.callback(self.processes.close)
-        commands = Commands(environment(self.settings), self.folder)
-        commands.run("init", "--quiet")
-        _store_buildings(commands, FIRST_BUILDINGS)
+
+    def _declare(self, declarations: Sequence[str]) -> None:
+        """Provision the shipped pipelines, these declarations and some alert rules."""
+        (self.folder / "rules.py").write_text(RULES)
+        files = ",".join([*declarations, str(self.folder / "rules.py")])
+        self.settings = configured(self.settings, worker={"declarations": files})
+        self.commands = Commands(environment(self.settings), self.folder)
+        self.commands.run("init", "--quiet")
+        self._store_buildings(FIRST_BUILDINGS)
         self.catalog = load_catalog(self.settings)
-        assert {pipeline.name for pipeline in self.catalog.pipelines} == STATEMENTS.keys()
-        workers = [f"worker-{number}" for number in range(self.size.workers)]
-        for name in (*workers, "sink", "ticker"):
-            self.processes.add(name, (FLUVIAL, name.partition("-")[0]), commands.environment)
-            self.processes.start(name)
-        producer = PlainProducer(self.settings, self.catalog, self.size, random.Random(self.rng.random()))
+
+    def _store_buildings(self, buildings: Mapping[str, str]) -> None:
+        for meter, building in buildings.items():
+            self.commands.run("lookups", "set", "meters", meter, f"building={building}", "--valid-from", "1970-01-01")
+
+    def _start_service(self, name: str) -> None:
+        self.processes.add(name, (FLUVIAL, name.partition("-")[0]), self.commands.environment)
+        self.processes.start(name)
+
+    def _start_producer(self, stack: ExitStack) -> PlainProducer:
+        """Start live traffic, and the history once the services are at work."""
+        producer = PlainProducer(self.settings, self.catalog, tuple(TOPICS), random.Random(self.rng.random()))
+        producer.plan_history(self.size.history, self.size.hours, self.size.seconds)
         stack.callback(producer.stopped.set)
         producer.start()
         self._wait_for_progress()
         self._end_phase("at work")
         producer.with_history.set()
-        self._kill_repeatedly(workers)
-        assert self.wait_until(lambda: not producer.has_history, 10 * self.size.seconds)
-        _store_buildings(commands, BACKDATED_BUILDINGS)
-        producer.close_windows()
-        assert not producer.errors
+        return producer
+
+    def _finish_sending(self, producer: PlainProducer) -> None:
+        assert self.wait_until(lambda: not producer.has_history, START_SECONDS + self.size.seconds)
+        self._store_buildings(BACKDATED_BUILDINGS)
+        producer.stop()
+        producer.close_windows([topic.name for topic in self.catalog.topics if topic.role == "events"])
         self._end_phase("sent")
-        self.outcome.events = sum(map(len, producer.sent.values()))
-        expected = expected_tables(producer.sent)
+
+    def _require_convergence(self, events: Mapping[str, Sequence[Event]], expected: dict[str, list[dict]]) -> None:
+        assert {pipeline.name for pipeline in self.catalog.pipelines} == expected.keys()
+        self.outcome.events = sum(map(len, events.values()))
         with connected(self.settings.cassandra, "read") as session:
             self._wait_until_converged(session, expected)
         if not self.outcome.violations:
-            self._check_other_readers(commands, expected)
+            self._check_other_readers(expected)
+        self.outcome.peak_mb = round(max(self.processes.peak_mb.values()), 1)
 
     def _wait_for_progress(self) -> None:
         """Wait until the workers and the sink commit further offsets."""
@@ -244,10 +192,10 @@ class ConvergenceTrial(Trial):
         self.outcome.rows = sum(map(len, expected.values()))
         self.outcome.violations += [f"I8: {problem}" for problem in problems]
 
-    def _check_other_readers(self, commands: Commands, expected: dict[str, list[dict]]) -> None:
+    def _check_other_readers(self, expected: dict[str, list[dict]]) -> None:
         """Check that archived results and live streams lead to the same rows, for a table with deletions and a rollup."""
         archive = self.folder / "results"
-        commands.run("archive", "--to", str(archive), *(f"--results={name}" for name in OF_OTHER_READERS))
+        self.commands.run("archive", "--to", str(archive), *(f"--results={name}" for name in OF_OTHER_READERS))
         for pipeline in (p for p in self.catalog.pipelines if p.name in OF_OTHER_READERS):
             rows = {
                 "archive": archived_rows(archive, pipeline),

@@ -1,0 +1,47 @@
+"""Whether memory, file descriptors and state of a long run have levelled off."""
+
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from statistics import median
+
+# Shares of the run whose medians are compared. Before the first, the services restart for a change, and their caches fill.
+EARLIER, LATER = (0.5, 0.7), (0.8, 1.0)
+TOLERATED_GROWTH = 0.1
+# By unit: growth that is no sign of a leak, however small the level is. The windows of days and sessions are still filling.
+TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0, "MB of state": 2.0}
+
+
+@dataclass(frozen=True)
+class Level:
+    """The medians of a quantity in the two periods."""
+
+    subject: str
+    unit: str
+    earlier: float
+    later: float
+
+    @property
+    def has_levelled_off(self) -> bool:
+        return self.later - self.earlier <= max(TOLERATED_GROWTH * self.earlier, TOLERATED_AMOUNTS[self.unit])
+
+    def __str__(self) -> str:
+        return f"{self.subject}: {self.earlier:.1f} → {self.later:.1f} {self.unit}"
+
+
+class Levels:
+    """Samples by subject and unit. Their times are shares of the run."""
+
+    def __init__(self) -> None:
+        self._samples: dict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+
+    def add(self, share: float, subject: str, unit: str, amount: float) -> None:
+        self._samples[subject, unit].append((share, amount))
+
+    def compare(self) -> Iterator[Level]:
+        """Yield the level of each quantity. All must have samples in both periods."""
+        for (subject, unit), samples in sorted(self._samples.items()):
+            earlier, later = (
+                median(amount for share, amount in samples if begin <= share <= end) for begin, end in (EARLIER, LATER)
+            )
+            yield Level(subject, unit, earlier, later)

@@ -1,0 +1,159 @@
+"""Producers as other teams write them: they use nothing of fluvial but the registered schemas."""
+
+import heapq
+import io
+import itertools
+import random
+import threading
+import time
+from collections.abc import Sequence
+
+import fastavro
+from confluent_kafka import Producer
+
+from fluvial.avro.registry import Registry
+from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.declare.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.transport.record_batches import TICK_HEADER
+from support.all_tables import TOPICS, Event, random_event
+
+STEP_SECONDS = 0.1
+DUPLICATES = 0.1
+LONGEST_DELAY_MS = 10 * MINUTE_MS
+# After this time, even the windows of months have closed.
+CLOSING_MS = 200 * DAY_MS
+FLUSH_SECONDS = 120
+
+
+class SteadyProducer(threading.Thread):
+    """Calls `step` ten times per second until it is stopped. ``sent`` has the events by topic, with their duplicates."""
+
+    def __init__(self, settings: Settings, topics: Sequence[str], rng: random.Random) -> None:
+        super().__init__(name="steady-producer", daemon=True)
+        self._kafka, self._rng = settings.kafka, rng
+        self._producer = Producer(
+            {
+                "bootstrap.servers": settings.kafka.brokers,
+                "partitioner": "murmur2_random",
+                "enable.idempotence": True,
+                "log_level": 2,
+            }
+        )
+        self.sent: dict[str, list[Event]] = {topic: [] for topic in topics}
+        self.stopped = threading.Event()
+        self._errors: list[str] = []
+        self._delayed: list[tuple[int, int, str, Event]] = []
+        self._numbers = itertools.count()
+
+    def step(self, now_ms: int) -> None:
+        """Send the events of this moment."""
+        raise NotImplementedError
+
+    def encode(self, topic: str, event: Event) -> tuple[str, bytes | None, bytes]:
+        """Return the topic in Kafka, the key and the value of an event."""
+        raise NotImplementedError
+
+    def run(self) -> None:
+        """Send events at every step."""
+        while not self.stopped.wait(STEP_SECONDS):
+            now_ms = time.time_ns() // 1_000_000
+            self.step(now_ms)
+            while self._delayed and self._delayed[0][0] <= now_ms:
+                self.send(*heapq.heappop(self._delayed)[2:])
+            self._producer.poll(0)
+
+    def send(self, topic: str, event: Event) -> None:
+        """Send an event now."""
+        name, key, value = self.encode(topic, event)
+        self._producer.produce(name, value, key, on_delivery=self._note_error)
+        self.sent[topic].append(event)
+
+    def send_unreliably(self, topic: str, event: Event, share: float) -> None:
+        """Send an event at its time. This share of the events comes minutes later instead, and as many also come again."""
+        late_ms = self._rng.randrange(LONGEST_DELAY_MS)
+        (delays_ms,) = self._rng.choices(([0], [late_ms], [0, late_ms]), (1 - 2 * share, share, share))
+        for delay_ms in delays_ms:
+            heapq.heappush(self._delayed, (event["event_time"] + delay_ms, next(self._numbers), topic, event))
+
+    def stop(self) -> None:
+        """Send the delayed events that have happened, and require that Kafka has acknowledged all."""
+        self.stopped.set()
+        self.join()
+        now_ms = time.time_ns() // 1_000_000
+        for *_, topic, event in sorted(self._delayed):
+            if event["event_time"] <= now_ms:
+                self.send(topic, event)
+        self._flush()
+
+    def close_windows(self, topics: Sequence[str]) -> None:
+        """Let so much time pass for the workers that all windows close. ``topics`` are names in Kafka."""
+        headers = [(TICK_HEADER, b"%d" % (time.time_ns() // 1_000_000 + CLOSING_MS))]
+        for topic, partition in itertools.product(topics, range(self._kafka.partitions)):
+            self._producer.produce(topic, partition=partition, headers=headers, on_delivery=self._note_error)
+        self._flush()
+
+    def _flush(self) -> None:
+        assert self._producer.flush(FLUSH_SECONDS) == 0
+        assert not self._errors, self._errors[:3]
+
+    def _note_error(self, error: object, _: object) -> None:
+        if error is not None:
+            self._errors.append(str(error))
+
+
+class PlainProducer(SteadyProducer):
+    """Sends live events of some of `TOPICS` as Avro, and their planned history once ``with_history`` is set.
+
+    ``unreliable_share`` of the live events are late, and as many are repeated.
+    """
+
+    def __init__(self, settings: Settings, catalog: Catalog, topics: Sequence[str], rng: random.Random) -> None:
+        super().__init__(settings, topics, rng)
+        self._schemas = {topic: catalog.schema_of(topic) for topic in topics}
+        with Registry(settings.registry) as registry:
+            self._ids = {t: registry.schema_id(f"{self._kafka.topic(t)}-value", s) for t, s in self._schemas.items()}
+        self._history: list[tuple[str, Event]] = []
+        self._history_per_step = self._history_due = 0.0
+        self.with_history = threading.Event()
+        self.unreliable_share = 0.0
+
+    @property
+    def has_history(self) -> bool:
+        """Whether some history is not sent yet."""
+        return bool(self._history)
+
+    def plan_history(self, count: int, hours: int, seconds: float) -> None:
+        """Plan so many events per topic from the last hours, to be sent within some seconds: in random order, some twice."""
+        events = self._draw_past(count, hours)
+        self._history = events + self._rng.choices(events, k=int(DUPLICATES * len(events)))
+        self._rng.shuffle(self._history)
+        self._history_per_step = len(self._history) * STEP_SECONDS / seconds
+
+    def send_past(self, count: int, hours: int) -> None:
+        """Send so many events per topic from the last hours now, in the order of their times."""
+        for topic, event in sorted(self._draw_past(count, hours), key=lambda pair: pair[1]["event_time"]):
+            self.send(topic, event)
+        self._flush()
+
+    def step(self, now_ms: int) -> None:
+        for topic in self.sent:
+            self.send_unreliably(topic, random_event(self._rng, topic, now_ms), self.unreliable_share)
+        self._history_due += self._history_per_step * self.with_history.is_set()
+        while self._history and self._history_due >= 1:
+            self.send(*self._history.pop())
+            self._history_due -= 1
+
+    def encode(self, topic: str, event: Event) -> tuple[str, bytes | None, bytes]:
+        value = io.BytesIO()
+        value.write(b"\0" + self._ids[topic].to_bytes(4, "big"))
+        fastavro.schemaless_writer(value, self._schemas[topic], event)
+        return self._kafka.topic(topic), event[TOPICS[topic][0]].encode(), value.getvalue()
+
+    def _draw_past(self, count: int, hours: int) -> list[tuple[str, Event]]:
+        now = time.time_ns() // 1_000_000
+        return [
+            (topic, random_event(self._rng, topic, at))
+            for topic in self.sent
+            for at in self._rng.sample(range(now - hours * HOUR_MS, now), count)
+        ]
