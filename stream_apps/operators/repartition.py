@@ -17,7 +17,7 @@ from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, NO_TIME, PARTITION_TICK
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregation, StageBatch
-from fluvial.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists
+from fluvial.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, StageOutput
 from fluvial.stream_apps.operators.windows import WindowOperator
@@ -120,15 +120,16 @@ def copy_events(
     index = _places_among_equal(events.offset)
     if selection is not None and not selection.join:  # functions follow the join, which happens after copying
         events = apply_functions(selection, events)
-    if not (is_event := events.kind == EVENT).all():
-        events, index = take_batch(events, np.flatnonzero(is_event)), index[is_event]
     names = [*rekey.fields, *([rekey.explode_as or rekey.explode] if rekey.explode else [])]
     names += [] if rekey.row_key is None else [UPSTREAM_ROW, UPSTREAM_VERSION]
     columns = {name: events.events.columns[name] for name in names}
     columns |= upstream_columns(partition, events.offset, index)
     if selection is not None:
         columns["upstream_generation"] = longs(np.full(len(events), generation))
-    return columns, events.events.longs(event_time).values
+    times, rows = events.events.longs(event_time).values, np.flatnonzero(events.kind == EVENT)
+    if len(rows) == len(events):
+        return columns, times
+    return {name: take(column, rows) for name, column in columns.items()}, times[rows]
 
 
 def _places_among_equal(ascending: I64) -> I64:
