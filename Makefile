@@ -13,7 +13,7 @@ PROCESSES ?= 5
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test check lint types unit integration soak endurance upgrade faults faults-of-servers containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
@@ -91,6 +91,9 @@ faults: $(VENV)/.wheel ## fault injection with a report: TRIALS=20 or MINUTES=60
 
 faults-of-servers: $(VENV)/.wheel ## faults of three brokers and three nodes: processes, network, clocks, disks (20 minutes); SEED=17
 	SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/trials_*.py
+
+faults-report: $(VENV)/.wheel ## write the fault report from the results in build/faults.ndjson
+	cd tests && ../$(BIN)/python -c 'from support.trials import report; report.write_page()'
 
 containers: $(VENV)/.wheel ## build the image; run it alone, with Compose and as Helm's pods: BASE_IMAGE=… SERVER_IMAGES=stand-ins
 	$(BIN)/pytest -v -s tests/containers

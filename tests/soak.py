@@ -45,8 +45,8 @@ def main() -> int:
         if status is None:
             break
         failed += status != 0
-    if trials := report.read():
-        report.PAGE.write_text(report.page(trials))
+    if report.read():
+        report.write_page()
     print(f"{failed} commands failed" + ("; see tests/found-by-soak.txt" if failed else ""))
     return 1 if failed else 0
 

@@ -53,7 +53,7 @@ def main() -> int:
         finally:
             cluster.wipe()
     if not options.row:
-        report.PAGE.write_text(report.page(report.read()))
+        report.write_page()
     return int(failed)
 
 

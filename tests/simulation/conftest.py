@@ -5,10 +5,23 @@ from collections.abc import Iterator
 
 import pytest
 
+from support.trials.report import SIMULATION_ROW, Outcome
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, help="simulate this seed and print its log")
     parser.addoption("--seeds", type=int, help="simulate this number of new random seeds")
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Store the result of ``--seeds`` for the fault report."""
+    if not config.getoption("--seeds", default=None):
+        return
+    passed, failed = (
+        [report.head_line for report in terminalreporter.stats.get(result, ()) if "test_new_seeds" in report.nodeid]
+        for result in ("passed", "failed")
+    )
+    Outcome(SIMULATION_ROW, "simulation", violations=failed, seen={"seeds": len(passed) + len(failed)}).record()
 
 
 @pytest.fixture(autouse=True)

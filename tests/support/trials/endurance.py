@@ -20,6 +20,7 @@ from support.programs import FLUVIAL
 from support.trials import shop
 from support.trials.convergence import ConvergenceTrial, Size
 from support.trials.levels import Levels
+from support.trials.report import ENDURANCE_ROW
 from support.trials.trial import PEAK_MB, SESSION_SECONDS
 
 FAULT_SECONDS, SAMPLE_SECONDS = 30.0, 15.0
@@ -41,7 +42,7 @@ CHANGED_STATEMENTS = STATEMENTS | {
 class EnduranceTrial(ConvergenceTrial):
     """Two workers, two sinks, a ticker and a copier with their default settings, on three brokers and three nodes."""
 
-    ROW, TITLE = 30, "endurance: a random fault of a service or server about every 30 s"
+    ROW, TITLE = ENDURANCE_ROW, "endurance: a random fault of a service or server about every 30 s"
 
     def __init__(self, seconds: float, seed: int, cluster: LocalCluster, folder: Path) -> None:
         history = int(seconds / HISTORY_SECONDS)

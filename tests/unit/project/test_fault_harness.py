@@ -9,7 +9,7 @@ from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.transport.publisher import ProducerRecord
 from support.trials.checks import Message, check_log
 from support.trials.load import Chunk, Journal, Load, Shape
-from support.trials.report import Outcome, page, percentile
+from support.trials.report import ENDURANCE_ROW, SIMULATION_ROW, Outcome, page, percentile
 
 READINGS = DatumWriter(load_schema("fluvial.iot.SensorReading"), 1)
 POSTS = DatumWriter(load_schema("fluvial.social.SocialPost"), 2)
@@ -80,3 +80,21 @@ def test_report_has_a_line_per_row_and_all_violations() -> None:
     text = page([asdict(o) for o in (good, bad)])
     assert "| 1 | a kill | 1 | 1 | 1,000 | 0 | 0 | 2 | 2.0 | 4.0 | 4.0 | 0 |" in text
     assert "- row 2, seed 6: I2: a cell differs" in text
+    assert "## Endurance" not in text
+
+
+def test_report_has_sections_for_endurance_and_simulation() -> None:
+    endurance = Outcome(
+        ENDURANCE_ROW,
+        "endurance",
+        faults=["1.0 kill worker-1", "2.0 kill worker-0", "3.0 pause registry"],
+        phases={"at work": 60.0, "sent": 660.0},
+        seen={"runs of apply": 1, "levels": ["sink-0: 3 → 3 MB"], "alerts": {"warm": 2, "cold": 3}},
+    )
+    simulations = [Outcome(SIMULATION_ROW, "simulation", seen={"seeds": seeds}) for seeds in (1000, 500)]
+    text = page([asdict(outcome) for outcome in (endurance, *simulations)])
+    assert "| under load | 10 minutes |" in text
+    assert "| faults | kill worker: 2, pause registry: 1 |" in text
+    assert "| alerts compared with the tables | 5 |" in text
+    assert "of 1,500 new seeds, 0 failed" in text
+    assert "## Fault trials" not in text
