@@ -28,7 +28,7 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 import structlog
-from confluent_kafka import KafkaException, TopicPartition
+from confluent_kafka import KafkaException
 from confluent_kafka.admin import OffsetSpec
 
 from fluvial import metrics
@@ -42,6 +42,7 @@ from fluvial.metrics import LabelledCounter, MetricFamily
 from fluvial.records import EARLIEST_MS, I64, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client
+from fluvial.transport.offsets import list_offsets
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER
@@ -123,12 +124,11 @@ def clock_from(
 
 def _newest_record_ms(kafka: KafkaSettings, partitions: Mapping[str, int]) -> int:
     """Return the broker time of the topics' newest record; 0 if they are empty or Kafka does not answer."""
-    offsets = {TopicPartition(t, p): OffsetSpec.max_timestamp() for t, n in partitions.items() for p in range(n)}
-    admin = admin_client(kafka)  # must exist until the responses have arrived
+    specs = {(t, p): OffsetSpec.max_timestamp() for t, n in partitions.items() for p in range(n)}
     try:
-        found = admin.list_offsets(offsets, request_timeout=TIMEOUT_SECONDS)
-        return max([0, *(int(f.result(2 * TIMEOUT_SECONDS).timestamp) for f in found.values())])
-    except (KafkaException, TimeoutError) as e:
+        answers = list_offsets(admin_client(kafka), specs, TIMEOUT_SECONDS)
+        return max([0, *(int(answer.timestamp) for answer in answers.values())])
+    except KafkaException as e:
         log.info("cannot read the time of Kafka's newest records", error=str(e))
         return 0
 

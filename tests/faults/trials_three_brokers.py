@@ -10,9 +10,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from fluvial.cluster import LocalCluster
 from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import admin_client
+from fluvial.transport.offsets import offsets_at
+from support.transport import produce
 from support.trials.report import SEED, Outcome
 from support.trials.requests import LeaderOnlyWriter, Writer, compare_log
 from support.trials.servers import (
@@ -76,6 +80,22 @@ def test_another_replica_becomes_leader_after_a_kill(
             gap = writer.journal.longest_gap(started, time.monotonic())
         brokers.start_server(f"kafka-{leader}")
         finish(outcome, kafka, topic, writer, longest_gap=round(gap, 2), new_leader_after=round(moved - started, 2))
+
+
+def test_old_admin_clients_get_offsets_from_a_new_leader(brokers: LocalCluster, kafka: KafkaSettings) -> None:
+    """One client asks while its cached leader is down, the other when that broker is back as a follower."""
+    during, after = admin_client(kafka), admin_client(kafka)
+    with placed_topic(kafka, [[1, 2, 3]]) as topic:
+        produce(kafka, topic, [b"event"] * 3)
+
+        def end_offset(admin: AdminClient) -> int:
+            return offsets_at(admin, [(topic, 0)], OffsetSpec.latest(), 30)[topic, 0]
+
+        assert end_offset(during) == end_offset(after) == 3
+        brokers.kill("kafka-1")
+        assert end_offset(during) == 3
+        brokers.start_server("kafka-1")
+        assert end_offset(after) == 3
 
 
 def test_another_controller_is_elected_after_a_kill(

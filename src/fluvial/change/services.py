@@ -3,7 +3,7 @@
 import asyncio
 import logging
 
-from confluent_kafka import KafkaException, TopicPartition
+from confluent_kafka import KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
 from fluvial.change import ChangeError
@@ -81,6 +81,8 @@ async def wait_for_revision(settings: Settings, revision: int) -> str:
     place = TopicPartition(settings.kafka.topic(deployment_topic(settings.worker.group)), 0)
     seen = 0
     while True:
+        # This keeps the leader current (see `fluvial.transport.offsets`) without a thread, which would delay a stop.
+        admin.describe_topics(TopicCollection([place.topic]), request_timeout=ANSWER_SECONDS)
         await asyncio.sleep(POLL_SECONDS)
         try:
             (answer,) = admin.list_offsets({place: OffsetSpec.latest()}, request_timeout=ANSWER_SECONDS).values()

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from confluent_kafka import KafkaException, Message, TopicPartition
+from confluent_kafka import KafkaException, Message
 from confluent_kafka.admin import ConfigResource, OffsetSpec
 
 from fluvial.avro.registry import Registry
@@ -19,6 +19,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client
 from fluvial.transport.erased import read_erased
 from fluvial.transport.messages import SILENCE_SECONDS, Offsets, read_to_end
+from fluvial.transport.offsets import offsets_at
 
 SUFFIX = ".dead-letter"
 BATCH_BYTES = 4 << 20
@@ -350,16 +351,11 @@ class DeadLetterLog:
 
     def _non_empty(self, topics: Mapping[str, int]) -> set[str]:
         """Return the topics that have dead letters. Most have none, and reading each of them would take time."""
-        places = [TopicPartition(t + SUFFIX, p) for t, n in topics.items() for p in range(n)]
-        if not places:
-            return set()
+        places = [(t + SUFFIX, p) for t, n in topics.items() for p in range(n)]
         try:
             first, last = (
-                {(tp.topic, tp.partition): f.result().offset for tp, f in offsets.items()}
-                for offsets in (
-                    self._admin.list_offsets(dict.fromkeys(places, spec), request_timeout=SILENCE_SECONDS)
-                    for spec in (OffsetSpec.earliest(), OffsetSpec.latest())
-                )
+                offsets_at(self._admin, places, spec, SILENCE_SECONDS)
+                for spec in (OffsetSpec.earliest(), OffsetSpec.latest())
             )
         except KafkaException as e:
             message = f"cannot read the offsets of the dead-letter topics: {e.args[0].str()}"

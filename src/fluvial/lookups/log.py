@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import numpy as np
-from confluent_kafka import IsolationLevel, KafkaException, TopicPartition
+from confluent_kafka import IsolationLevel, KafkaException
 from confluent_kafka.admin import OffsetSpec
 
 from fluvial.avro.decoder import Decoder
@@ -24,6 +24,7 @@ from fluvial.stream_apps.operators.lookup_table import LookupTable
 from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_ids
 from fluvial.transport.erased import read_erased, without_erased
 from fluvial.transport.messages import SILENCE_SECONDS, columns_of
+from fluvial.transport.offsets import list_offsets
 from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
@@ -100,12 +101,9 @@ class LookupLog:
 
     def _end_offset(self) -> int:
         try:
-            (answer,) = self._admin.list_offsets(
-                {TopicPartition(self.topic, 0): OffsetSpec.latest()},
-                isolation_level=IsolationLevel.READ_COMMITTED,
-                request_timeout=ANSWER_SECONDS,
-            ).values()
-            return int(answer.result().offset)
+            last = {(self.topic, 0): OffsetSpec.latest()}
+            (answer,) = list_offsets(self._admin, last, ANSWER_SECONDS, IsolationLevel.READ_COMMITTED).values()
+            return int(answer.offset)
         except KafkaException as e:
             raise TransportError(
                 f"cannot read {self.topic}: {e.args[0].str()}", hint="check Kafka: `fluvial status`"

@@ -219,13 +219,14 @@ def check_groups(settings: Settings, admin: Any) -> Iterator[Advice]:
 
 def _future(settings: Settings, admin: Any, topics: list[str]) -> Iterator[Advice]:
     """Check for records with timestamps in the future, which mean that the clock of a broker or producer is ahead."""
-    from confluent_kafka import TopicPartition
     from confluent_kafka.admin import OffsetSpec
 
+    from fluvial.transport.offsets import list_offsets
+
     known = admin.list_topics(timeout=TIMEOUT_SECONDS).topics
-    places = {TopicPartition(t, p): OffsetSpec.max_timestamp() for t in topics for p in known[t].partitions}
-    answers = admin.list_offsets(places, request_timeout=TIMEOUT_SECONDS) if places else {}
-    newest = max((f.result().timestamp for f in answers.values()), default=-1)
+    places = {(t, p): OffsetSpec.max_timestamp() for t in topics for p in known[t].partitions}
+    answers = list_offsets(admin, places, TIMEOUT_SECONDS)
+    newest = max((answer.timestamp for answer in answers.values()), default=-1)
     ahead = newest / 1000 - time.time()
     if ahead > SKEW_SECONDS:
         yield Advice(

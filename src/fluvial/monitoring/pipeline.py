@@ -32,6 +32,7 @@ from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointFollower,
 from fluvial.timestamps import datetime_from_ms, iso_millis
 from fluvial.transport.admin import CommittedOffsets, admin_client
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.offsets import offsets_at
 
 # Fields in epoch milliseconds that JSON contains in RFC 3339.
 INSTANTS = frozenset({"at", "watermark"})
@@ -269,8 +270,9 @@ class KafkaObserver:
     def _observe(self, topics: set[str], groups: Mapping[str, Sequence[str]]) -> KafkaState:
         metadata = self._admin.list_topics(timeout=TIMEOUT_SECONDS)
         known = {name: t for name, t in metadata.topics.items() if name in topics}
-        places = [TopicPartition(name, p) for name, t in known.items() for p in t.partitions]
-        begins, ends = self._offsets(places, OffsetSpec.earliest()), self._offsets(places, OffsetSpec.latest())
+        places = [(name, p) for name, t in known.items() for p in t.partitions]
+        begins = offsets_at(self._admin, places, OffsetSpec.earliest(), TIMEOUT_SECONDS)
+        ends = offsets_at(self._admin, places, OffsetSpec.latest(), TIMEOUT_SECONDS)
         found = {name: self._group(name, [p for p in ends if p[0] in read]) for name, read in groups.items()}
         facts = KafkaState(
             len(metadata.brokers), begins, ends,
@@ -327,12 +329,6 @@ class KafkaObserver:
             }
         self._reader.unassign()
         return found
-
-    def _offsets(self, places: list[TopicPartition], spec: OffsetSpec) -> dict[PartitionId, int]:
-        if not places:
-            return {}
-        futures = self._admin.list_offsets(dict.fromkeys(places, spec), request_timeout=TIMEOUT_SECONDS)
-        return {(tp.topic, tp.partition): f.result().offset for tp, f in futures.items()}
 
 
 # Time limit for each server.

@@ -433,10 +433,11 @@ def kafka_status(settings: KafkaSettings) -> KafkaStatus:
     Raises:
         FluvialError: Kafka does not answer.
     """
-    from confluent_kafka import KafkaException, TopicPartition
+    from confluent_kafka import KafkaException
     from confluent_kafka.admin import OffsetSpec
 
     from fluvial.transport.admin import admin_client
+    from fluvial.transport.offsets import offsets_at
 
     admin = admin_client(settings, {"log_level": 0})
     try:
@@ -448,9 +449,9 @@ def kafka_status(settings: KafkaSettings) -> KafkaStatus:
             name: metadata.topics[name]
             for name in sorted({*names, *_sources(settings, names)} & metadata.topics.keys())
         }
-        places = [TopicPartition(name, p) for name, t in topics.items() for p in t.partitions]
-        begins = _offsets(admin, places, OffsetSpec.earliest())
-        ends = _offsets(admin, places, OffsetSpec.latest())
+        places = [(name, p) for name, t in topics.items() for p in t.partitions]
+        begins = offsets_at(admin, places, OffsetSpec.earliest(), TIMEOUT_SECONDS)
+        ends = offsets_at(admin, places, OffsetSpec.latest(), TIMEOUT_SECONDS)
         groups = _groups(settings, admin, begins, ends)
     except KafkaException as e:
         raise FluvialError(f"Kafka at {settings.brokers} does not answer: {e.args[0].str()}") from None
@@ -568,10 +569,3 @@ def _groups(
             GroupStatus(group.group_id, group.state.name.lower(), topic, lag) for topic, lag in sorted(lags.items())
         ]
     return tuple(found)
-
-
-def _offsets(admin: Any, places: list[Any], spec: Any) -> dict[tuple[str, int], int]:
-    if not places:
-        return {}
-    futures = admin.list_offsets(dict.fromkeys(places, spec), request_timeout=TIMEOUT_SECONDS)
-    return {(place.topic, place.partition): future.result().offset for place, future in futures.items()}

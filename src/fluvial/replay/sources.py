@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Protocol
 
-from confluent_kafka import KafkaException, TopicPartition
+from confluent_kafka import KafkaException
 from confluent_kafka.admin import OffsetSpec
 
 from fluvial.archive.locations import storage_at
@@ -17,6 +17,7 @@ from fluvial.records import RecordColumns
 from fluvial.replay.records import ReplayError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client, partition_counts
+from fluvial.transport.offsets import list_offsets
 from fluvial.transport.reading import LogReader
 
 POLL_SECONDS = 0.5
@@ -147,16 +148,14 @@ def _since(
     kafka: KafkaSettings, topic: str, partitions: Iterable[int], timestamp_ms: int
 ) -> dict[int, tuple[int, int] | None]:
     admin = admin_client(kafka, QUIET)
-    offsets = {TopicPartition(topic, p): OffsetSpec.for_timestamp(timestamp_ms) for p in partitions}
+    specs = {(topic, p): OffsetSpec.for_timestamp(timestamp_ms) for p in partitions}
     try:
-        found = {
-            tp.partition: f.result() for tp, f in admin.list_offsets(offsets, request_timeout=TIMEOUT_SECONDS).items()
-        }
+        answers = list_offsets(admin, specs, TIMEOUT_SECONDS)
     except KafkaException as e:
         raise TransportError(
             f"Kafka at {kafka.brokers} does not answer: {e.args[0].str()}", hint="check it with `fluvial status`"
         ) from None
-    return {p: None if at.offset < 0 else (at.offset, at.timestamp) for p, at in found.items()}
+    return {p: None if at.offset < 0 else (at.offset, at.timestamp) for (_, p), at in answers.items()}
 
 
 @dataclass(frozen=True, slots=True)

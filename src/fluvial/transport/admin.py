@@ -30,6 +30,7 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.offsets import offsets_at
 
 ANSWER_SECONDS = 30.0
 
@@ -230,19 +231,15 @@ class GroupProgress:
 
     def _positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
         known = self._admin.list_topics(timeout=TIMEOUT_SECONDS).topics
-        tps = [TopicPartition(t, p) for t in sorted(topics) if t in known for p in sorted(known[t].partitions)]
-        if not tps:
+        places = [(t, p) for t in sorted(topics) if t in known for p in sorted(known[t].partitions)]
+        if not places:
             return []
-        first, last = self._offsets(tps, OffsetSpec.earliest()), self._offsets(tps, OffsetSpec.latest())
-        places = [(tp.topic, tp.partition) for tp in tps]
+        first = offsets_at(self._admin, places, OffsetSpec.earliest(), TIMEOUT_SECONDS)
+        last = offsets_at(self._admin, places, OffsetSpec.latest(), TIMEOUT_SECONDS)
         if group not in self._committed:
             self._committed[group] = CommittedOffsets(self._kafka, group)
         committed = self._committed[group].read(places, TIMEOUT_SECONDS)
         return [GroupPosition(*at, committed.get(at, -1), first[at], last[at]) for at in places]
-
-    def _offsets(self, tps: list[TopicPartition], spec: OffsetSpec) -> dict[tuple[str, int], int]:
-        futures = self._admin.list_offsets(dict.fromkeys(tps, spec), request_timeout=TIMEOUT_SECONDS)
-        return {(tp.topic, tp.partition): f.result().offset for tp, f in futures.items()}
 
     def lag(self, group: str, topics: Iterable[str]) -> int:
         """Return the number of records in the topics that the group has not committed."""
