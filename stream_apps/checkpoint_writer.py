@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
@@ -22,6 +22,8 @@ _T = TypeVar("_T")
 
 # Below this size, checkpoints are cheap: every revoked partition gets one.
 LARGE_STATE_BYTES = 256 << 20
+# In a hand-over, the checkpoints of so much state are written concurrently.
+GROUP_BYTES = 32 << 20
 # Writing this much of a checkpoint takes about as long as processing a record again.
 BYTES_PER_RECORD = 1_000
 # The share of CPU time that checkpoints may take; if they would take more, they are written less often.
@@ -140,3 +142,18 @@ def worth_a_checkpoint(states: Collection[PartitionState]) -> list[PartitionStat
         for state, size in zip(states, sizes, strict=True)
         if (state.stage.next_offset - state.checkpointed) * BYTES_PER_RECORD >= size
     ]
+
+
+def small_groups(states: Iterable[PartitionState]) -> Iterator[list[PartitionState]]:
+    """Yield groups whose copies may be in memory at the same time. A large state is a group of its own."""
+    group: list[PartitionState] = []
+    group_bytes = 0
+    for state in states:
+        size = state.stage.state_bytes()
+        if group and group_bytes + size > GROUP_BYTES:
+            yield group
+            group, group_bytes = [], 0
+        group.append(state)
+        group_bytes += size
+    if group:
+        yield group

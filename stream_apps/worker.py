@@ -21,7 +21,7 @@ from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.alert_corrections.evaluation import AlertHistory
 from fluvial.stream_apps.alert_corrections.service import POLL_SECONDS, AlertCorrector
 from fluvial.stream_apps.catch_up import CatchUpReader
-from fluvial.stream_apps.checkpoint_writer import CheckpointWriter, worth_a_checkpoint
+from fluvial.stream_apps.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
 from fluvial.stream_apps.gap_hint import gap_hint
@@ -530,8 +530,11 @@ class Worker:
             await wait_for_tasks(state)
         try:
             async with asyncio.timeout_at(deadline):
-                for state in worth_a_checkpoint(revoked):
-                    await self._checkpoints.write(state)
+                # Concurrently: the whole consumer group waits, and each checkpoint takes three round trips to Kafka.
+                for group in small_groups(worth_a_checkpoint(revoked)):
+                    results = await asyncio.gather(*map(self._checkpoints.write, group), return_exceptions=True)
+                    for error in filter(None, results):
+                        raise error
         except (FluvialError, TimeoutError) as e:
             # A large state may take longer than a rebalance allows. The next owner then continues from an older checkpoint.
             log.warning("revoked partitions have no new checkpoint: %s", str(e) or "no time left")

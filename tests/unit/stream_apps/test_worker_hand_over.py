@@ -71,11 +71,32 @@ async def test_large_state_is_only_written_if_that_saves_time(megabytes: int, ne
     worker: Any = SimpleNamespace(
         _catch_up=CatchUpReader(None, None, None),
         _states=states,
-        _checkpoints=AsyncMock(),
+        _checkpoints=SimpleNamespace(write=AsyncMock(return_value=None)),
         app=SimpleNamespace(drain_seconds=60),
     )
     await Worker._on_revoked(worker, frozenset(states))
     assert worker._checkpoints.write.await_count == expected
+
+
+@pytest.mark.parametrize(("megabytes", "most_at_once"), [(1, 6), (10, 3), (40, 1)])
+async def test_checkpoints_of_small_states_are_written_concurrently(megabytes: int, most_at_once: int) -> None:
+    states = {TP("readings", number): partition(megabytes, new_records=1) for number in range(6)}
+    writing, counts = set(), []
+
+    async def write(state: Any) -> None:
+        writing.add(id(state))
+        counts.append(len(writing))
+        await asyncio.sleep(0)
+        writing.remove(id(state))
+
+    worker: Any = SimpleNamespace(
+        _catch_up=CatchUpReader(None, None, None),
+        _states=states,
+        _checkpoints=SimpleNamespace(write=write),
+        app=SimpleNamespace(drain_seconds=60),
+    )
+    await Worker._on_revoked(worker, frozenset(states))
+    assert (len(counts), max(counts)) == (6, most_at_once)
 
 
 async def test_busy_partition_gets_a_checkpoint_during_a_long_pause() -> None:
