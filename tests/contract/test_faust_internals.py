@@ -43,6 +43,17 @@ def test_packages_have_the_checked_versions(package: str, pinned: str) -> None:
     assert version(package) == pinned
 
 
+def test_stalled_agents_are_only_looked_for_outside_batch_topics() -> None:
+    checked = []
+    member = object.__new__(consumer.Consumer)
+    member.app = SimpleNamespace(batch_topic_names={"batches"})
+    member._thread = SimpleNamespace(verify_event_path=lambda now, tp: checked.append(tp.topic))
+    for topic in ("batches", "records"):
+        member.verify_event_path(0.0, TopicPartition(topic, 0))
+    assert checked == ["records"]
+    assert "self.verify_event_path(" in inspect.getsource(faust_consumer.Consumer.verify_all_partitions_active)
+
+
 def test_url_scheme_selects_our_transport() -> None:
     assert by_url("kafka+batch://broker:9092") is driver.Transport
     assert by_url("kafka://broker:9092") is faust_driver.Transport

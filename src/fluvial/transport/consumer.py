@@ -296,6 +296,14 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             for tp, prefix in self.prefixes.items()
         }
 
+    def verify_event_path(self, now: float, tp: TP) -> None:
+        """Skip Faust's search for stalled agents in batch topics, whose lag is monitored instead.
+
+        It logs an error with tracebacks if a partition is paused on purpose, or gets a record after five quiet minutes.
+        """
+        if tp.topic not in self.app.batch_topic_names:
+            super().verify_event_path(now, tp)
+
     # --- leaving
 
     async def on_partitions_revoked(self, revoked: set[TP]) -> None:
