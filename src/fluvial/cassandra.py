@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 from cassandra import AuthenticationFailed, ConsistencyLevel, DriverException, OperationTimedOut
 from cassandra.auth import AuthProvider, PlainTextAuthenticator
 from cassandra.cluster import EXEC_PROFILE_DEFAULT, Cluster, ExecutionProfile, NoHostAvailable
+from cassandra.connection import ConnectionBusy, ConnectionException
 from cassandra.policies import (
     ConstantSpeculativeExecutionPolicy,
     DCAwareRoundRobinPolicy,
@@ -24,13 +25,23 @@ from cassandra.policies import (
     RetryPolicy,
     TokenAwarePolicy,
 )
+from cassandra.pool import NoConnectionsAvailable
+from cassandra.protocol import ErrorMessage
 
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.settings import CassandraSettings
 from fluvial.tls import client_tls
 
-# What a failed request raises: NoHostAvailable is not a DriverException.
-DRIVER_ERRORS = (DriverException, NoHostAvailable)
+# What a failed request raises. They have no common base class: `ConnectionException` means that the node died during the
+# request, and `ErrorMessage` is a response for which the driver has no exception of its own, such as "overloaded".
+DRIVER_ERRORS = (
+    DriverException,
+    NoHostAvailable,
+    ConnectionException,
+    ConnectionBusy,
+    NoConnectionsAvailable,
+    ErrorMessage,
+)
 
 CONNECT_SECONDS = 5.0
 # `require_answer` tries two nodes, because one may hang while the others work.
@@ -285,7 +296,7 @@ def prepare_cached(session: Any, cql: str) -> Any:
     It is shared: do not change it.
 
     Raises:
-        DriverException, NoHostAvailable: Cassandra does not answer, or rejects it.
+        DRIVER_ERRORS: Cassandra does not answer, or rejects it.
     """
     with _lock:
         known = _statements.setdefault(session, OrderedDict())

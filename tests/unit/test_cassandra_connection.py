@@ -8,15 +8,27 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from threading import Thread
+from unittest.mock import Mock
 from zipfile import ZipFile
 
 import pytest
+from cassandra.connection import ConnectionBusy, ConnectionShutdown
+from cassandra.pool import NoConnectionsAvailable
+from cassandra.protocol import OverloadedErrorMessage
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from fluvial.api.reader import SelectSession, reading_settings
-from fluvial.cassandra import CassandraError, _auth, connect, connected, prepare_cached, unsupported_service
+from fluvial.cassandra import (
+    CassandraError,
+    _auth,
+    connect,
+    connected,
+    prepare_cached,
+    require_answer,
+    unsupported_service,
+)
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.monitoring.servers import unreachable
@@ -218,3 +230,17 @@ def test_address_in_a_bundle_is_checked(tmp_path: Path) -> None:
         assert unreachable(settings, ["cassandra"]) == []
     (found,) = unreachable(settings, ["cassandra"])
     assert found.reason == "connection refused"
+
+
+@pytest.mark.parametrize(
+    "error",
+    [
+        ConnectionShutdown("Connection reset by peer"),
+        ConnectionBusy(),
+        NoConnectionsAvailable(),
+        OverloadedErrorMessage(0x1001, "too many requests", None),
+    ],
+)
+def test_node_that_dies_or_is_overloaded_during_a_request_is_an_expected_failure(error: Exception) -> None:
+    with pytest.raises(CassandraError):
+        require_answer(Mock(execute=Mock(side_effect=error)))

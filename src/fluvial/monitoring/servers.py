@@ -513,8 +513,9 @@ def table_sizes(session: Any, keyspace: str) -> dict[str, int | None]:
     Raises:
         FluvialError: Cassandra does not answer.
     """
-    from cassandra import DriverException, InvalidRequest, Unauthorized
-    from cassandra.cluster import NoHostAvailable
+    from cassandra import InvalidRequest, Unauthorized
+
+    from fluvial.cassandra import DRIVER_ERRORS
 
     try:
         names = session.execute("SELECT table_name FROM system_schema.tables WHERE keyspace_name = %s", [keyspace])
@@ -528,7 +529,7 @@ def table_sizes(session: Any, keyspace: str) -> dict[str, int | None]:
                 if row.keyspace_name == keyspace and row.table_name in found
             }
         return found
-    except (DriverException, NoHostAvailable, OSError) as e:
+    except (*DRIVER_ERRORS, OSError) as e:
         raise FluvialError(f"Cassandra does not answer: {e}") from None
 
 

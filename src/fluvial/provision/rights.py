@@ -4,8 +4,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from cassandra import DriverException, InvalidRequest
-from cassandra.cluster import NoHostAvailable
 from cassandra.metadata import protect_name
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import (
@@ -17,6 +15,7 @@ from confluent_kafka.admin import (
     ResourceType,
 )
 
+from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import starts_topic
 from fluvial.declare.plans import plan_topics
@@ -303,7 +302,7 @@ def grant_permissions(session: CqlSession, keyspace: str, rights: Sequence[tuple
             for grant in r.grants:
                 session.execute(_statement(grant, role, keyspace), timeout=DDL_SECONDS)
                 granted += 1
-    except (DriverException, InvalidRequest, NoHostAvailable) as e:
+    except DRIVER_ERRORS as e:
         raise ProvisioningError(
             f"cannot grant Cassandra's permissions: {e}",
             hint="this needs a role that may create and authorize roles, and CassandraAuthorizer",

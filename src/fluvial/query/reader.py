@@ -190,7 +190,7 @@ def pages_ahead(
     ``send`` returns a driver's future. While one page is processed, the next one of the same SELECT is fetched.
 
     Raises:
-        DriverException, NoHostAvailable: Cassandra does not answer.
+        DRIVER_ERRORS: Cassandra does not answer.
     """
     waiting = iter(arguments)
     pending = deque((a, send(a)) for a in islice(waiting, ahead))
