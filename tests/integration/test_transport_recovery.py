@@ -93,6 +93,38 @@ async def test_failed_single_event_is_not_acknowledged(kafka: KafkaSettings) -> 
         assert committed(kafka, group, single)[0] in (NO_OFFSET, 0, 1)
 
 
+@pytest.mark.parametrize("moment", ["running", "draining"])
+async def test_failing_timer_ends_all_tasks_of_the_app(kafka: KafkaSettings, moment: str) -> None:
+    """Offsets are waiting for their commit, which the crashed consumer can no longer make."""
+    has_read, is_draining, earlier_tasks = asyncio.Event(), asyncio.Event(), asyncio.all_tasks()
+
+    async def hand_over(_):
+        is_draining.set()
+        await eventually(lambda: app.crash_reason is not None)
+
+    with fresh_topic(kafka) as name:
+        produce(kafka, name, [b"event"])
+        app = app_for(kafka, name, group_id(), on_revoked=hand_over)
+        app.conf.broker_commit_interval = 1000
+
+        @app.agent(app.batch_topic(name))
+        async def reads(stream):
+            async for _ in stream:
+                has_read.set()
+
+        @app.timer(0.1)
+        async def fails():
+            await has_read.wait()
+            if moment == "draining":
+                stopping = asyncio.create_task(app.stop())
+                earlier_tasks.add(stopping)
+                await is_draining.wait()
+            raise AgentError
+
+        assert isinstance(await failure_of(app), AgentError)
+        await eventually(lambda: asyncio.all_tasks() <= earlier_tasks, 30)
+
+
 async def test_cancelled_take_acknowledges_nothing(kafka: KafkaSettings) -> None:
     with fresh_topic(kafka) as batched, fresh_topic(kafka) as single:
         produce(kafka, single, [b"%d" % i for i in range(10)])

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 ROTATION_SECONDS = 30.0
+# How long the tasks and threads of a service that has ended may take to finish.
+EXIT_SECONDS = 90.0
 # Open files of a server besides those of its clients: libraries, logs, Kafka and Cassandra.
 SPARE_FILES = 256
 # The settings with files that clients and servers only read when they are created: certificates, keys and Kafka's password.
@@ -120,14 +122,26 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
         try:
             await service
         finally:
+            exit_timer.start()
             for watch in watches:
                 watch.cancel()
         return any(watch.done() for watch in watches)
 
-    if asyncio.run(watched()):
+    exit_timer = threading.Timer(EXIT_SECONDS, _exit_at_once)
+    try:
+        must_restart = asyncio.run(watched())
+    finally:
+        exit_timer.cancel()
+    if must_restart:
         sys.stdout.flush()
         os.closerange(3, 1 << 16)  # connections of C libraries would remain open
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 — the command that started this process
+
+
+def _exit_at_once() -> None:
+    """End a process that does no work any more but would not exit, so that its supervisor can restart it."""
+    log.critical("the service has ended, but some of its tasks are still running after %.0f s: exiting", EXIT_SECONDS)
+    os._exit(1)
 
 
 def watch_rotation(settings: Settings) -> Callable[[], Coroutine[Any, Any, str]]:

@@ -213,13 +213,32 @@ class BatchApp(faust.App):  # type: ignore[misc]
 
     async def fail_stop(self, error: BaseException) -> None:
         """End the worker with ``error``: log it, commit nothing more, exit with a non-zero status."""
+        is_first = self.failure is None
+        self._freeze(error)
+        if is_first:
+            self.log.critical("Stopping without acknowledging anything more: %s", error)
+            await self.crash(error)
+
+    def _crash(self, reason: BaseException) -> None:
+        """Treat the failure of any timer or service like `fail_stop`: it ends the consumer's thread, which commits."""
+        self._freeze(reason)
+        super()._crash(reason)
+
+    def _freeze(self, error: BaseException) -> None:
         if self._consumer is not None:
             self._consumer.frozen = True
         if self.failure is None:
             self.failure = error
             self.leaves_group = False  # a supervisor restarts the process
-            self.log.critical("Stopping without acknowledging anything more: %s", error)
-            await self.crash(error)
+
+    async def on_stop(self) -> None:
+        """Drain. If a failure interrupts that, the services must still be stopped: their tasks survive a cancellation."""
+        try:
+            await super().on_stop()
+        except (Exception, asyncio.CancelledError) as e:
+            if self.failure is None:
+                raise
+            self.log.debug("The failure has interrupted the drain: %r", e)
 
     async def run(self) -> None:
         """Start in the running event loop and wait until the app has stopped; raise the error that stopped it, if any."""
@@ -231,8 +250,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
             if self._member_id is not None:
                 self._member_id.release()
                 self._member_id = None
-        if self.crash_reason is not None:
-            raise self.crash_reason
+        if self.failure is not None:
+            raise self.failure
 
     async def stop(self) -> None:
         """Drain and stop. Repeated calls wait for the same stop. An agent must not await it."""
