@@ -148,7 +148,8 @@ class Load:
     def _records(self, key: bytes, event: dict[str, Any], writer: DatumWriter, field: str) -> list[ProducerRecord]:
         rng, s = self._rng, self.shape
         if self._only_bad or rng.random() < s.poison:
-            return [ProducerRecord(key, bad_value(rng, event, writer, field))]
+            # An invalid value only concerns the pipelines that use it, so it would interrupt a run of bad records.
+            return [ProducerRecord(key, bad_value(rng, event, writer, "event_time" if self._only_bad else field))]
         record = ProducerRecord(key, writer.write(event))
         return [record, record] if rng.random() < s.duplicates else [record]
 

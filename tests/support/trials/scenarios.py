@@ -131,6 +131,7 @@ def publish_only_bad_records(t: PipelineTrial) -> None:
     stopped = t.wait_until(lambda: not any(t.processes.is_running(n) for n in t.workers), 60)
     if not stopped:
         t.add_violation("I6: a worker continues although all records are bad")
+        return
     for name in t.workers:
         log = t.processes.last_log_lines(name)
         if "bad" not in log:
