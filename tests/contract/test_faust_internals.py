@@ -375,9 +375,11 @@ def shadowed(ours: type, base: type) -> set[str]:
 def test_our_classes_shadow_no_names_by_accident() -> None:
     assert shadowed(AckOnResume, faust.Stream) == {"_py_aiter", "_c_aiter", "ack"}
     assert shadowed(BatchApp, faust.App) == {
+        "_crash",
         "_wait_for_table_recovery_completed",
         "on_started",
         "on_started_init_extra_services",
+        "on_stop",
         "start",
         "stop",
     }
@@ -385,6 +387,7 @@ def test_our_classes_shadow_no_names_by_accident() -> None:
         *OVERRIDDEN,
         "_new_consumer_thread",
         "RebalanceListener",
+        "verify_event_path",
     }
 
 

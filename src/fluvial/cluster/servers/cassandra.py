@@ -233,10 +233,10 @@ def ask_cassandra(
     Raises:
         NotReadyError: the node is not ready.
     """
-    from cassandra import ConsistencyLevel
+    from cassandra import ConsistencyLevel, DriverException
+    from cassandra.cluster import NoHostAvailable
+    from cassandra.connection import ConnectionException
     from cassandra.query import SimpleStatement
-
-    from fluvial.cassandra import DRIVER_ERRORS
 
     login = {} if security is None else _cassandra_login(security, ADMIN, security.password(ADMIN))
     cluster = _driver(host, port, timeout_seconds, login)
@@ -246,7 +246,7 @@ def ask_cassandra(
         peers = list(session.execute("SELECT schema_version FROM system.peers_v2"))
         if nodes > 1:
             session.execute(SimpleStatement(_READ_OF_THREE_REPLICAS, consistency_level=ConsistencyLevel.ALL))
-    except (*DRIVER_ERRORS, OSError) as e:
+    except (NoHostAvailable, DriverException, ConnectionException, OSError) as e:
         raise NotReadyError(f"Cassandra at {host}:{port}: {e}") from None
     finally:
         cluster.shutdown()
@@ -293,10 +293,9 @@ def create_cassandra_users(host: str, port: int, security: Security) -> None:
     Raises:
         NotReadyError: the node does not respond, or has not created the first user yet.
     """
-    from cassandra import AuthenticationFailed
+    from cassandra import AuthenticationFailed, DriverException
     from cassandra.cluster import NoHostAvailable
-
-    from fluvial.cassandra import DRIVER_ERRORS
+    from cassandra.connection import ConnectionException
 
     default_user = "cassandra"
     cluster = _driver(host, port, 10, _cassandra_login(security, default_user, default_user))
@@ -308,7 +307,7 @@ def create_cassandra_users(host: str, port: int, security: Security) -> None:
                 f'CREATE ROLE IF NOT EXISTS "{user}" WITH {privileges} AND PASSWORD = %s', (security.password(user),)
             )
         session.execute(f"ALTER ROLE {default_user} WITH PASSWORD = %s", (security.password(default_user),))
-    except (*DRIVER_ERRORS, OSError) as e:
+    except (NoHostAvailable, DriverException, ConnectionException, OSError) as e:
         causes = e.errors.values() if isinstance(e, NoHostAvailable) and isinstance(e.errors, dict) else ()
         if not any(isinstance(c, AuthenticationFailed) for c in causes):
             raise NotReadyError(f"cannot create Cassandra's users: {e}") from None
