@@ -1,7 +1,8 @@
 """Requests and answers as records of a source partition.
 
 Each is a tick for the earliest possible time, which changes no window, with its content as JSON in the header `HEADER`. Every
-other reader of the topic treats it like any tick. Keys are named by their hashes, so an erased id does not remain in it.
+other reader of the topic treats it like any tick. Keys are named by their hashes. Only where the worker may not know a key,
+a request has its fields too; an erasure finds these with `requests_with_fields`.
 """
 
 import base64
@@ -13,11 +14,14 @@ from typing import Any
 
 import numpy as np
 
+from fluvial.columns import spans_from_strings
 from fluvial.declare.alert_rules import Silence
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.plans import TopicPlan
 from fluvial.engine.hashing import hash_spans
 from fluvial.engine.keys import key_spans
+from fluvial.engine.layout import EVENT
+from fluvial.engine.windows import StageBatch
 from fluvial.records import EARLIEST_MS, I64, Column, Longs, RecordColumns, Spans
 from fluvial.stream_apps.operators.alert_state import ALERT_ROW, AlertRows
 from fluvial.transport.publisher import ProducerRecord
@@ -29,8 +33,8 @@ HEADER = "fluvial-alert-correction"
 VERSION = 1
 # No event has this record key. A compacted topic rejects records without one.
 RECORD_KEY = b"\0fluvial-alerts"
-# 200 kB, well below the limit of a record.
-KEYS_PER_REQUEST = 10_000
+# Before base64. That is well below the limit of a record, also with one more key of the greatest length.
+REQUEST_BYTES = 160_000
 _ODD = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -41,12 +45,14 @@ class Request:
     Attributes:
         keys: the `key_hashes` of their keys.
         since: for each key, the least ``window_start`` (epoch ms) of these rows.
+        fields: the columns of the keys if the pipeline `can_have_unmet_keys`, otherwise none.
     """
 
     pipeline: str
     generation: int
     keys: I64
     since: I64
+    fields: Sequence[Spans] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +94,15 @@ def has_row_rules(plan: TopicPlan, pipeline: Pipeline) -> bool:
     return any(not isinstance(rule.condition, Silence) for rule in plan.alerts.get(pipeline.name, ()))
 
 
+def can_have_unmet_keys(pipeline: Pipeline) -> bool:
+    """Return whether a key can have final rows although the live windows have had no event of it.
+
+    Such rows come from corrected rows upstream, from new versions of lookups, or from a replay. With a time per key, the windows
+    of that key would not have closed.
+    """
+    return pipeline.time == "partition"
+
+
 def request_records(
     plan: TopicPlan, pipeline: Pipeline, *, partition: int, generation: int, rows: Mapping[str, Column]
 ) -> list[ProducerRecord]:
@@ -101,10 +116,19 @@ def request_records(
     starts = rows["window_start"]
     assert isinstance(starts, Longs)
     order = np.argsort(starts.values, kind="stable")
-    keys, earliest = np.unique(key_hashes(key_spans(rows, pipeline.key))[order], return_index=True)
+    columns = key_spans(rows, pipeline.key)
+    keys, earliest = np.unique(key_hashes(columns)[order], return_index=True)
     since = starts.values[order[earliest]]
-    parts = (slice(first, first + KEYS_PER_REQUEST) for first in range(0, len(keys), KEYS_PER_REQUEST))
-    return [message_record(plan, partition, Request(pipeline.name, generation, keys[p], since[p])) for p in parts]
+    fields = [column.take(order[earliest]) for column in columns] if can_have_unmet_keys(pipeline) else []
+    sizes = np.full(len(keys), keys.itemsize + since.itemsize)
+    for column in fields:
+        sizes += column.length + len('"==", ')
+    numbers = np.cumsum(sizes) // REQUEST_BYTES
+    requests = (
+        Request(pipeline.name, generation, keys[part], since[part], [column.take(part) for column in fields])
+        for part in (np.flatnonzero(numbers == number) for number in np.unique(numbers))
+    )
+    return [message_record(plan, partition, request) for request in requests]
 
 
 def message_record(plan: TopicPlan, partition: int, message: Message) -> ProducerRecord:
@@ -112,6 +136,8 @@ def message_record(plan: TopicPlan, partition: int, message: Message) -> Produce
     content: dict[str, Any] = {"version": VERSION, "generation": message.generation}
     if isinstance(message, Request):
         content |= {"pipeline": message.pipeline, "keys": _text(message.keys), "since": _text(message.since)}
+        if message.fields:
+            content["fields"] = [[_text(text or b"") for text in column.tolist()] for column in message.fields]
     else:
         content |= {
             "rule": message.rule,
@@ -130,13 +156,26 @@ def message_record(plan: TopicPlan, partition: int, message: Message) -> Produce
     return ProducerRecord(None, None, tuple(headers), partition)
 
 
-def read_messages(records: RecordColumns, tick_offsets: I64) -> Iterator[tuple[int, Message]]:
-    """Yield the messages among some ticks, with their offsets. Invalid ones are logged and skipped."""
-    headers = header_values(records, HEADER)
+def messages_in(records: RecordColumns, batch: StageBatch) -> list[tuple[int, Message]]:
+    """Return the messages among the ticks of a batch of some records, with their offsets."""
+    if batch.kind.max(initial=EVENT) == EVENT:
+        return []
+    return list(_read_messages(records, np.searchsorted(records.offset, batch.offset[batch.kind != EVENT])))
+
+
+def requests_with_fields(records: RecordColumns, rows: I64) -> Iterator[tuple[int, Request]]:
+    """Yield the requests that have the fields of their keys, among some rows of records, with their offsets."""
+    for offset, message in _read_messages(records, rows):
+        if isinstance(message, Request) and message.fields:
+            yield offset, message
+
+
+def _read_messages(records: RecordColumns, rows: I64) -> Iterator[tuple[int, Message]]:
+    """Yield the messages among some rows of records, with their offsets. Invalid ones are logged and skipped."""
+    headers = header_values(records, HEADER) if len(rows) else None
     if headers is None:
         return
-    ticks = np.searchsorted(records.offset, tick_offsets)
-    for row in ticks[headers.length[ticks] >= 0].tolist():
+    for row in rows[headers.length[rows] >= 0].tolist():
         offset = int(records.offset[row])
         try:
             message = _parse(json.loads(headers.bytes_at(row) or b""))
@@ -159,9 +198,10 @@ def _parse(content: Any) -> Message:
     generation = int(content["generation"])
     if "pipeline" in content:
         keys, since = (np.frombuffer(base64.b64decode(content[name]), "<i8") for name in ("keys", "since"))
-        if len(keys) != len(since):
-            raise ValueError("keys and times differ in number")
-        return Request(str(content["pipeline"]), generation, keys, since)
+        fields = [spans_from_strings(list(map(base64.b64decode, texts))) for texts in content.get("fields", ())]
+        if any(len(column) != len(keys) for column in (since, *fields)):
+            raise ValueError("keys, times and fields differ in number")
+        return Request(str(content["pipeline"]), generation, keys, since, fields)
     return Answer(
         rule=str(content["rule"]),
         generation=generation,

@@ -14,7 +14,6 @@ from fluvial.declare.fingerprints import rule_fingerprint
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import (
     BY_PARTITION,
-    EVENT,
     NO_TIME,
     REKEYED,
     Records,
@@ -27,7 +26,7 @@ from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.records import EARLIEST_MS, F64, I64, Column, Doubles, Longs, Mask, Spans, is_null
 from fluvial.stream_apps.alert_corrections.evaluation import CorrectionJob, KeyToCorrect
-from fluvial.stream_apps.alert_corrections.messages import Answer, Message, Request, key_hashes, read_messages
+from fluvial.stream_apps.alert_corrections.messages import Answer, Message, Request, key_hashes, messages_in
 from fluvial.stream_apps.alert_corrections.pending import PendingCorrections, PendingKey
 from fluvial.stream_apps.operators.alert_kernels import (
     ALERT,
@@ -349,13 +348,6 @@ def _doubles(column: Column) -> F64:
     return column.values.astype(np.float64, copy=False)
 
 
-def _messages(flow: Flow) -> list[tuple[int, Message]]:
-    """Return the messages about corrections among the records that a branch has not processed yet. They are ticks."""
-    if flow.batch.kind.max(initial=EVENT) == EVENT:
-        return []
-    return list(read_messages(flow.records, flow.batch.offset[flow.batch.kind != EVENT]))
-
-
 class AlertOperator:
     """Evaluates one alert rule over the output of a pipeline's windows."""
 
@@ -372,7 +364,8 @@ class AlertOperator:
         aggregated = flow.aggregated
         assert aggregated is not None
         if isinstance(self._evaluator, RowRule):
-            alerts = self._evaluator.process(aggregated.columns, aggregated.keys, self._aggregation, _messages(flow))
+            messages = messages_in(flow.records, flow.batch)
+            alerts = self._evaluator.process(aggregated.columns, aggregated.keys, self._aggregation, messages)
         else:
             alerts = self._evaluator.process(aggregated.inputs, self._aggregation)
         if alerts is not None:

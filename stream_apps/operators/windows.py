@@ -1,6 +1,6 @@
 """The operator that aggregates the events of a pipeline."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -11,9 +11,11 @@ from fluvial.declare.fingerprints import pipeline_fingerprint
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.previews import previews_in
 from fluvial.engine.changed_keys import ChangeTimer
+from fluvial.engine.layout import EVENT
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import Aggregation, StageBatch
-from fluvial.records import Column, Longs, before_offset, take
+from fluvial.records import Column, Longs, Spans, before_offset, take
+from fluvial.stream_apps.alert_corrections.messages import can_have_unmet_keys, requests_with_fields
 from fluvial.stream_apps.operators.late_events import late_events
 from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, LiveJoin, LookupChange, Lookups
 from fluvial.stream_apps.operators.previews import Previews
@@ -92,12 +94,15 @@ class WindowOperator:
         self._forgets_keys = self.aggregation.can_forget_keys and not has_alerts
 
     def parts(self, flow: Flow) -> Iterator[Flow]:
-        """Yield a flow in the parts that `process` needs: keys are forgotten between them."""
+        """Yield a flow in the parts that `process` needs: keys are forgotten and added between them."""
         offsets = flow.batch.offset
-        if not self._forgets_keys or not len(offsets) or _period(offsets[0]) == _period(offsets[-1]):
+        firsts = set(np.searchsorted(offsets, list(self._requested_keys(flow))).tolist())
+        if self._forgets_keys and len(offsets) and _period(offsets[0]) != _period(offsets[-1]):
+            firsts.update((np.flatnonzero(np.diff(_period(offsets))) + 1).tolist())
+        if not (firsts := firsts - {0}):
             yield flow
             return
-        for rows in np.split(np.arange(len(offsets)), np.flatnonzero(np.diff(_period(offsets))) + 1):
+        for rows in np.split(np.arange(len(offsets)), sorted(firsts)):
             end = int(offsets[rows[-1] + 1]) if rows[-1] + 1 < len(offsets) else flow.records.next_offset
             yield replace(flow, records=before_offset(flow.records, end), batch=take_batch(flow.batch, rows))
 
@@ -108,7 +113,7 @@ class WindowOperator:
             PipelineError: a function of the pipeline fails.
         """
         batch, rejections, changes = self._select(flow)
-        self._forget_keys_before(batch)
+        self._update_keys_before(flow)
         partition_time = self.aggregation.windows.partition_time
         aggregate = self.aggregation.process_backlog if flow.is_backlog else self.aggregation.process
         flow.aggregated = aggregated = aggregate(batch)
@@ -213,10 +218,27 @@ class WindowOperator:
         self.join.count_unmatched(batch)
         return batch, rejections, changes
 
-    def _forget_keys_before(self, batch: StageBatch) -> None:
+    def _requested_keys(self, flow: Flow) -> dict[int, Sequence[Spans]]:
+        """Return the keys whose fields are in requests for the correction of this pipeline's alerts, by offset (R80)."""
+        aggregation, batch = self.aggregation, flow.batch
+        if not can_have_unmet_keys(aggregation.pipeline):
+            return {}
+        ticks = np.searchsorted(flow.records.offset, batch.offset[batch.kind != EVENT])
+        own = aggregation.pipeline.name, aggregation.generation, max(len(aggregation.pipeline.key), 1)
+        return {
+            offset: request.fields
+            for offset, request in requests_with_fields(flow.records, ticks)
+            if (request.pipeline, request.generation, len(request.fields)) == own
+        }
+
+    def _update_keys_before(self, flow: Flow) -> None:
+        """Forget keys, and add those of a request. That is the first record of its part, so ids do not depend on batches."""
+        batch = flow.batch
         is_due = self._forgets_keys and len(batch) and _period(batch.offset[0]) > _period(self.aggregation.last_offset)
         if is_due and self.aggregation.forget_keys() and self.repairs is not None:
             self.repairs.note_forgotten_keys()
+        for fields in self._requested_keys(flow).values():
+            self.aggregation.key_ids(fields)
 
 
 class RepeatingWindowOperator(WindowOperator):
@@ -234,7 +256,7 @@ class RepeatingWindowOperator(WindowOperator):
     def process(self, flow: Flow) -> None:
         """Process the next batch without publishing anything: the pipeline has already done that."""
         batch, _, changes = self._select(flow)
-        self._forget_keys_before(batch)
+        self._update_keys_before(flow)
         partition_time = self.aggregation.windows.partition_time
         flow.aggregated = self.aggregation.process_backlog(batch)
         if self._running_repairs is not None:

@@ -19,6 +19,7 @@ from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFI
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.query import parse_key
 from fluvial.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
+from fluvial.stream_apps.alert_corrections.messages import requests_with_fields
 from fluvial.transport.erased import id_texts
 
 DELETION = "fluvial.social.PostDeletion"
@@ -134,7 +135,7 @@ class RecordMatcher:
             matches = self._in_alerts(_texts(events.spans("pipeline")), _texts(events.spans("key")))
         else:
             matches = np.any([has_id(events.columns[name], self._ids) for name in self._columns], axis=0)
-        matches &= events.ok
+        matches = matches & events.ok | self._in_alert_requests(records)
         return matches | has_id(records.key, self._ids) if self.topic.is_keyed_by_id else matches
 
     def ids_in(self, events: EventColumns) -> set[bytes]:
@@ -153,6 +154,14 @@ class RecordMatcher:
         for name in set(names) & set(rows.column_names):  # older files may lack a field
             matches |= _arrow_has_id(rows[name].combine_chunks(), self._ids)
         return matches
+
+    def _in_alert_requests(self, records: RecordColumns) -> Mask:
+        keys, offsets = {pipeline.name: pipeline.key for pipeline in self._pipelines}, []
+        for offset, request in requests_with_fields(records, np.flatnonzero(records.value.length < 0)):
+            column = dict(zip(keys.get(request.pipeline, ()), request.fields, strict=False)).get(self._subject.field)
+            if column is not None and has_id(column, self._ids).any():
+                offsets.append(offset)
+        return np.isin(records.offset, offsets)
 
     def _in_alerts(self, pipeline_names: list[str], keys: list[str]) -> Mask:
         alerts = zip(pipeline_names, keys, strict=True)

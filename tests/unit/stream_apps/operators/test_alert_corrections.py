@@ -9,10 +9,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.avro.schema import StaticSchemas
 from fluvial.columns import longs, spans_from_strings
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Threshold, ZScore
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.erasure.topics import RecordMatcher, Subject, searched_topics
 from fluvial.oracle.alerts import AlertRow, changes_of_rows
 from fluvial.stream_apps.alert_corrections import evaluation
 from fluvial.stream_apps.alert_corrections.evaluation import CorrectionJob, compute_answers
@@ -31,15 +33,16 @@ from support.stages import Stages, fetch, tick
 TOPIC = "iot.readings"
 START = 20_000 * DAY_MS
 HOT = AlertRule("hot", "sensor_hour", Threshold(above=30.0), "mean")
+BY_PARTITION_TIME = replace(SENSOR_HOUR, time="partition")
 COMPARED = ("window_end", "value", "score", "bound", "peak", "resolved_at", "resolved_value")
 
 
 class Partition:
     """A worker of one partition, with its log and the tables."""
 
-    def __init__(self, rule: AlertRule) -> None:
+    def __init__(self, rule: AlertRule, pipeline: Pipeline = SENSOR_HOUR) -> None:
         self.rule = rule
-        self.stages = Stages(Declaration((SENSOR_HOUR,), alerts=(rule,)))
+        self.stages = Stages(Declaration((pipeline,), alerts=(rule,)))
         self.stage = self.stages.new(TOPIC)
         [self.pipeline] = self.stage.plan.pipelines
         self.log: list[PlainRecord] = []
@@ -54,7 +57,7 @@ class Partition:
         event = {"sensor_id": sensor, "metric": "t", "site": "", "event_time": time, "value": value}
         self.log += [
             *self.stages.log_of(TOPIC, [event]),
-            tick(time + HOUR_MS + SENSOR_HOUR.lateness_ms, sensor.encode()),
+            tick(time + HOUR_MS + SENSOR_HOUR.lateness_ms, sensor.encode() if self.pipeline.time == "key" else None),
         ]
 
     def process(self, count: int | None = None) -> None:
@@ -125,17 +128,19 @@ def partition_with(values: list[float], rule: AlertRule = HOT) -> Partition:
 
 @given(
     condition=st.one_of(bounded(Threshold), bounded(RateOfChange), z_scores()),
+    pipeline=st.sampled_from([SENSOR_HOUR, BY_PARTITION_TIME]),
     raise_after=st.integers(1, 3),
     clear_after=st.integers(1, 3),
     seed=st.integers(0, 10**6),
 )
 def test_alerts_converge_for_any_order_of_rows_corrections_answers_and_restarts(
-    condition: Any, raise_after: int, clear_after: int, seed: int
+    condition: Any, pipeline: Pipeline, raise_after: int, clear_after: int, seed: int
 ) -> None:
     if isinstance(condition, RateOfChange):
         condition = replace(condition, per_ms=12 * HOUR_MS, within_ms=condition.within_ms * HOUR_MS)
     rng = random.Random(seed)
-    partition = Partition(replace(HOT, condition=condition, raise_after=raise_after, clear_after=clear_after))
+    rule = replace(HOT, condition=condition, raise_after=raise_after, clear_after=clear_after)
+    partition = Partition(rule, pipeline)
     hours, values = {"a": 0, "b": 0}, (-2.0, 0.0, 0.05, 0.5, 1.0, 1.5, 2.5, 9.0)
     jobs: list[CorrectionJob] = []
     answers: list[list[ProducerRecord]] = []
@@ -143,13 +148,15 @@ def test_alerts_converge_for_any_order_of_rows_corrections_answers_and_restarts(
         sensor, step = rng.choice("aab"), rng.random()
         closed = [(start - START) // HOUR_MS for name, start in partition.rows if name == sensor]
         if step < 0.4:
-            hours[sensor] += rng.choice([12, 12, 12, 24])
+            previous = hours[sensor] if pipeline.time == "key" else max(hours.values())
+            hours[sensor] = previous + rng.choice([12, 12, 12, 24])
             partition.send(sensor, hours[sensor], rng.choice(values))
         elif step < 0.65:
             partition.process(rng.randint(1, 12))
         elif step < 0.75 and closed:
             hour = max(closed) - 12 * rng.choice([0, 0, 1, 2, 5, 30])
-            partition.correct(sensor, hour, rng.choice([None, *values]))
+            corrected = sensor if pipeline.time == "key" else rng.choice("abcd")
+            partition.correct(corrected, hour, rng.choice([None, *values]))
         elif step < 0.82 and pending_corrections(partition.stage):
             jobs.append(partition.take_job())
         elif step < 0.89 and jobs:
@@ -180,6 +187,36 @@ def test_alert_of_a_corrected_row_is_raised_once_and_resolved_by_a_live_row() ->
     partition.send("a", 3, 20.0)
     assert partition.settle() == [(1, "resolved")]
     assert partition.published[-1]["peak"] == 45.0
+
+
+def test_key_that_only_corrections_have_brought_gets_its_alerts() -> None:
+    partition = Partition(HOT, BY_PARTITION_TIME)
+    partition.send("a", 5, 20.0)
+    partition.correct("new", 1, 45.0)
+    assert partition.settle() == [(1, "firing")]
+    partition.stage = partition.stages.restart(partition.stage)
+    partition.send("new", 6, 20.0)
+    assert partition.settle() == [(1, "resolved")]
+
+
+def test_requests_with_long_keys_fit_into_records() -> None:
+    partition, names = Partition(HOT, BY_PARTITION_TIME), [f"{number:02000}" for number in range(1_000)]
+    rows = {"sensor_id": spans_from_strings(names), "metric": spans_from_strings(["t"] * len(names))}
+    rows["window_start"] = longs([START] * len(names))
+    partition.append(request_records(partition.stage.plan, partition.pipeline, partition=0, generation=0, rows=rows))
+    assert max(len(dict(record.headers)[HEADER]) for record in partition.log) < 250_000
+    partition.process()
+    assert pending_corrections(partition.stage) == len(names)
+
+
+def test_erasure_finds_the_requests_that_have_an_id() -> None:
+    partition = Partition(HOT, BY_PARTITION_TIME)
+    for sensor in ("a", "b", "t"):
+        partition.correct(sensor, 1, 45.0)
+    catalog = partition.stages.deployment.catalog
+    [topic] = [topic for topic in searched_topics(catalog, "sensor_id") if topic.name == TOPIC]
+    matcher = RecordMatcher(topic, Subject("sensor_id", frozenset("t")), catalog.pipelines, StaticSchemas({}))
+    assert matcher.in_records(fetch(partition.stage, partition.log)).tolist() == [False, False, True]
 
 
 def test_alert_that_began_earlier_replaces_the_open_one() -> None:
