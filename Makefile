@@ -92,7 +92,7 @@ faults: $(VENV)/.wheel ## fault injection with a report: TRIALS=20 or MINUTES=60
 faults-of-servers: $(VENV)/.wheel ## faults of three brokers and three nodes: processes, network, clocks, disks (20 minutes); SEED=17
 	SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/trials_*.py
 
-faults-report: $(VENV)/.wheel ## write the fault report from the results in build/faults.ndjson
+faults-report: $(VENV)/.wheel ## update the fault report with the results in build/faults.ndjson
 	cd tests && ../$(BIN)/python -c 'from support.trials import report; report.write_page()'
 
 containers: $(VENV)/.wheel ## build the image; run it alone, with Compose and as Helm's pods: BASE_IMAGE=… SERVER_IMAGES=stand-ins

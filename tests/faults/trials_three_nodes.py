@@ -43,17 +43,17 @@ def test_nodes_fail_and_return_one_by_one(three_nodes: LocalCluster) -> None:
         changed = rows.write("LOCAL_QUORUM", OLD, 1, [NODE_HOSTS[b - 1], NODE_HOSTS[c - 1]])
         observed = during(loops, *times["one node killed"])
         stalled = float(str(observed["write at LOCAL_QUORUM"]["longest_gap"]))
-        violations = [f"I6: writes at LOCAL_QUORUM stalled for {stalled} s"] if stalled > STALL_SECONDS else []
-        _write(12, "SIGKILL 1 of 3 nodes", [f"kill cassandra-{a}"], loops, observed, violations)
+        stalls = [f"I6: writes at LOCAL_QUORUM stalled for {stalled} s"] if stalled > STALL_SECONDS else []
+        _write(12, "SIGKILL 1 of 3 nodes", [f"kill cassandra-{a}"], loops, observed, stalls)
         with timed(times, "two nodes killed"):
             cluster.kill(f"cassandra-{b}")
             time.sleep(rng.uniform(12, 15))
         alone, written = rows.write("ONE", NEW, 1, [NODE_HOSTS[c - 1]]), time.time()
         begin, end = times["two nodes killed"]
         late = sum(x.journal.acknowledged_between(begin + 2, end) for x in loops if x.level != "ONE")
-        violations += [f"I2: {late} requests above ONE were answered by one node of three"] if late else []
+        without_quorum = [f"I2: {late} requests above ONE were answered by one node of three"] if late else []
         observed = during(loops, begin, end)
-        _write(13, "SIGKILL 2 of 3 nodes", [f"kill cassandra-{b}"], loops, observed, violations)
+        _write(13, "SIGKILL 2 of 3 nodes", [f"kill cassandra-{b}"], loops, observed, without_quorum)
         # A killed node loses the hints of its last seconds. Only these bring the rows to the other nodes.
         hints = cluster.directory / f"cassandra-{c}" / "data" / "hints"
         until(
@@ -72,15 +72,15 @@ def test_nodes_fail_and_return_one_by_one(three_nodes: LocalCluster) -> None:
     until(lambda: rows.older_at(NODE_HOSTS[a - 1], "ONE", range(KEYS), 1) == 0, 300, "the node is consistent")
     healed = time.monotonic() - back
     missing = {loop.level: loop.missing() for loop in loops if loop.purpose == "write"}
-    violations += [f"I2: {n} acknowledged rows of {level} are missing" for level, n in missing.items() if n]
-    violations += [f"I2: {at_quorum} stale rows at quorum"] if at_quorum else []
+    losses = [f"I2: {n} acknowledged rows of {level} are missing" for level, n in missing.items() if n]
+    losses += [f"I2: {at_quorum} stale rows at quorum"] if at_quorum else []
     returned = {
         "written at LOCAL_QUORUM while one node was down": changed, "stale at ONE, of 250": stale,
         "stale at LOCAL_QUORUM, of 250": at_quorum, "acknowledged at ONE by the last node": alone,
         "of these missing while it was down": gone, "consistent after": round(healed, 1), "missing afterwards": missing,
     }  # fmt: skip
-    _write(13, "three nodes come back", [f"kill cassandra-{c}"], loops, returned, violations)
-    assert not violations
+    _write(13, "three nodes come back", [f"kill cassandra-{c}"], loops, returned, losses)
+    assert not stalls + without_quorum + losses
 
 
 @contextlib.contextmanager

@@ -2,7 +2,7 @@
 
 import json
 import os
-import platform
+import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
@@ -16,12 +16,15 @@ PAGE = ROOT / "docs" / "reference" / "faults-report.md"
 HEAD = """# Fault report
 
 The latest results of the runs that [testing](../testing.md) explains. Each run checks the
-[invariants](../testing.md#invariants). `make faults-report` writes this page."""
+[invariants](../testing.md#invariants). Servers and clients share one machine. `make faults-report` writes this page."""
 TRIALS_HEAD = """## Fault trials
 
 `make faults` and `make faults-of-servers`. After each trial, the log, the tables and the ledger are compared with the oracle.
 A recovery is the time from killing a process until its group has committed all records that were in the log then.
 Trials with `acks=1` or unclean leader election show that these settings lose records; that is no violation."""
+TRIALS_COLUMNS = (
+    "#", "Fault", "Trials", "Faults", "Events", "Rows", "Violations", "Recoveries", "p50 s", "p99 s", "max s", "Peak MB", "Run",
+)  # fmt: skip
 ENDURANCE_ROW, SIMULATION_ROW = 30, 31
 
 # The seed of trials that pytest runs: `make faults-of-servers SEED=17`.
@@ -52,7 +55,7 @@ class Outcome:
         """Add the trial to the stored results."""
         RECORD.parent.mkdir(parents=True, exist_ok=True)
         with RECORD.open("a") as out:
-            out.write(json.dumps({"at": _now(), **asdict(self)}) + "\n")
+            out.write(json.dumps({"at": _now(), "machine": _machine(), **asdict(self)}) + "\n")
         recovery = f", recovered in at most {max(self.recoveries):.1f} s" if self.recoveries else ""
         more = f": {json.dumps(self.seen, ensure_ascii=False)}" if self.seen else ""
         print(
@@ -73,23 +76,22 @@ def read() -> list[dict[str, Any]]:
 
 
 def write_page() -> None:
-    """Write the fault report from the stored results."""
-    PAGE.write_text(page(read()))
+    """Update the fault report with the stored results."""
+    PAGE.write_text(page(read(), PAGE.read_text()))
 
 
-def page(runs: Sequence[dict[str, Any]]) -> str:
-    """Return the report as Markdown. It has a section for each kind of run that has results."""
+def page(runs: Sequence[dict[str, Any]], published: str = "") -> str:
+    """Return the report as Markdown. The runs take hours, so what they don't replace is kept from the ``published`` report."""
+    sections = {text.partition("\n")[0]: text.strip() for text in re.split(r"^(?=## )", published, flags=re.MULTILINE)}
+    endurance, simulations = ([run for run in runs if run["row"] == row] for row in (ENDURANCE_ROW, SIMULATION_ROW))
     trials = [run for run in runs if run["row"] not in (ENDURANCE_ROW, SIMULATION_ROW)]
-    simulations = [run for run in runs if run["row"] == SIMULATION_ROW]
-    sections = [
+    parts = (
         HEAD,
-        _machine(),
-        _violations(runs),
-        *(_endurance(run) for run in runs if run["row"] == ENDURANCE_ROW),
-        *([_simulation(simulations)] if simulations else []),
-        *([TRIALS_HEAD, _trials_table(trials)] if trials else []),
-    ]
-    return "\n\n".join(sections) + "\n"
+        _endurance(endurance[-1]) if endurance else sections.get("## Endurance"),
+        _simulation(simulations) if simulations else sections.get("## Simulation"),
+        _trials(trials, sections.get("## Fault trials", "")),
+    )
+    return "\n\n".join(filter(None, parts)) + "\n"
 
 
 def percentile(values: Sequence[float], share: float) -> float:
@@ -99,8 +101,9 @@ def percentile(values: Sequence[float], share: float) -> float:
 
 
 def _violations(runs: Sequence[dict[str, Any]]) -> str:
-    lines = [f"- row {run['row']}, seed {run['seed']}: {line}" for run in runs for line in run["violations"]]
-    return "Violations, by seed:\n\n" + "\n".join(lines) if lines else "No violations."
+    """Return the number of violations and their texts, for a cell of a table."""
+    lines = [f"seed {run['seed']}: {line}" for run in runs for line in run["violations"]]
+    return "<br>".join([str(len(lines)), *(" ".join(line.replace("|", "/").split()) for line in lines)])
 
 
 def _endurance(run: dict[str, Any]) -> str:
@@ -116,7 +119,8 @@ def _endurance(run: dict[str, Any]) -> str:
         "alerts compared with the tables": f"{sum(seen.get('alerts', {}).values()):,}",
         "largest process": f"{run['peak_mb']:.0f} MB",
         "levels, at 50 to 70 % and in the last fifth": "<br>".join(seen["levels"]),
-        "violations": len(run["violations"]),
+        "violations": _violations([run]),
+        "run": _when_and_where(run),
     }
     lines = "".join(f"\n| {name} | {fact} |" for name, fact in facts.items())
     return f"## Endurance\n\n`make endurance SEED={run['seed']}`, on three brokers and three nodes.\n\n| | |\n|---|---|{lines}"
@@ -124,39 +128,38 @@ def _endurance(run: dict[str, Any]) -> str:
 
 def _simulation(runs: Sequence[dict[str, Any]]) -> str:
     seeds, failed = sum(run["seen"]["seeds"] for run in runs), sum(len(run["violations"]) for run in runs)
-    return f"## Simulation\n\n`pytest tests/simulation --seeds`: of {seeds:,} new seeds, {failed:,} failed."
+    result = f"of {seeds:,} new seeds, {failed:,} failed ({_when_and_where(runs[-1])})."
+    details = f"\n\n{_violations(runs)}" if failed else ""
+    return f"## Simulation\n\n`pytest tests/simulation --seeds`: {result}{details}"
 
 
-def _trials_table(trials: Sequence[dict[str, Any]]) -> str:
-    rows: dict[tuple[int, str], list[dict[str, Any]]] = {}
-    for trial in trials:
-        rows.setdefault((trial["row"], trial["title"]), []).append(trial)
-    lines = [
-        "| # | Fault | Trials | Faults | Events | Rows | Violations | Recoveries | p50 s | p99 s | max s | Peak MB |",
-        "|---|---|---|---|---|---|---|---|---|---|---|---|",
-        *(_line(row, title, of_row) for (row, title), of_row in sorted(rows.items())),
-        _line("", "**all**", trials),
-    ]
-    return "\n".join(lines)
+def _trials(trials: Sequence[dict[str, Any]], published: str) -> str | None:
+    """Return the section with a line for each fault: from its trials, or else from the published section."""
+    lines = {(int(m[1]), m[2]): m[0] for m in re.finditer(r"^\| (\d+) \| (.*?) \|.*", published, re.MULTILINE)}
+    for fault in {(trial["row"], trial["title"]) for trial in trials}:
+        lines[fault] = _line([trial for trial in trials if (trial["row"], trial["title"]) == fault])
+    table = [f"| {' | '.join(TRIALS_COLUMNS)} |", "|---" * len(TRIALS_COLUMNS) + "|", *map(lines.get, sorted(lines))]
+    return f"{TRIALS_HEAD}\n\n" + "\n".join(table) if lines else None
 
 
-def _line(row: int | str, title: str, trials: Sequence[dict[str, Any]]) -> str:
-    recoveries = [r for t in trials for r in t["recoveries"]]
+def _line(trials: Sequence[dict[str, Any]]) -> str:
+    recoveries, last = [r for t in trials for r in t["recoveries"]], trials[-1]
     times = [f"{percentile(recoveries, q):.1f}" for q in (0.5, 0.99, 1.0)] if recoveries else ["–"] * 3
     cells = (
-        row, title, len(trials), sum(len(t["faults"]) for t in trials), f"{sum(t['events'] for t in trials):,}",
-        f"{sum(t['rows'] for t in trials):,}", sum(len(t["violations"]) for t in trials), len(recoveries), *times,
-        f"{max((t['peak_mb'] for t in trials), default=0):.0f}",
+        last["row"], last["title"], len(trials), sum(len(t["faults"]) for t in trials),
+        f"{sum(t['events'] for t in trials):,}", f"{sum(t['rows'] for t in trials):,}", _violations(trials),
+        len(recoveries), *times, f"{max(t['peak_mb'] for t in trials):.0f}", _when_and_where(last),
     )  # fmt: skip
     return f"| {' | '.join(map(str, cells))} |"
 
 
+def _when_and_where(run: dict[str, Any]) -> str:
+    return f"{run['at'][:10]}, {run['machine']}"
+
+
 def _machine() -> str:
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-    return (
-        f"{_now()[:10]}, {platform.system()} on {platform.machine()}, {os.cpu_count()} cores, {memory:.0f} GiB, servers and "
-        "clients on the same machine."
-    )
+    return f"{os.cpu_count()} cores, {memory:.0f} GiB"
 
 
 def _now() -> str:

@@ -74,12 +74,16 @@ def test_percentile_is_one_of_the_values() -> None:
     assert percentile([7.0], 0.99) == 7.0
 
 
+def report_of(*outcomes: Outcome, published: str = "") -> str:
+    return page([asdict(o) | {"at": "2026-03-01T12:00:00Z", "machine": "2 cores"} for o in outcomes], published)
+
+
 def test_report_has_a_line_per_row_and_all_violations() -> None:
     good = Outcome(1, "a kill", 5, events=1000, faults=["1.0 kill"], recoveries=[2.0, 4.0])
     bad = Outcome(2, "another", 6, events=10, violations=["I2: a cell differs"])
-    text = page([asdict(o) for o in (good, bad)])
-    assert "| 1 | a kill | 1 | 1 | 1,000 | 0 | 0 | 2 | 2.0 | 4.0 | 4.0 | 0 |" in text
-    assert "- row 2, seed 6: I2: a cell differs" in text
+    text = report_of(good, bad)
+    assert "| 1 | a kill | 1 | 1 | 1,000 | 0 | 0 | 2 | 2.0 | 4.0 | 4.0 | 0 | 2026-03-01, 2 cores |" in text
+    assert "| 1<br>seed 6: I2: a cell differs |" in text
     assert "## Endurance" not in text
 
 
@@ -92,9 +96,16 @@ def test_report_has_sections_for_endurance_and_simulation() -> None:
         seen={"runs of apply": 1, "levels": ["sink-0: 3 → 3 MB"], "alerts": {"warm": 2, "cold": 3}},
     )
     simulations = [Outcome(SIMULATION_ROW, "simulation", seen={"seeds": seeds}) for seeds in (1000, 500)]
-    text = page([asdict(outcome) for outcome in (endurance, *simulations)])
+    text = report_of(endurance, *simulations)
     assert "| under load | 10 minutes |" in text
     assert "| faults | kill worker: 2, pause registry: 1 |" in text
     assert "| alerts compared with the tables | 5 |" in text
     assert "of 1,500 new seeds, 0 failed" in text
     assert "## Fault trials" not in text
+
+
+def test_report_keeps_the_published_results_that_were_not_run_again() -> None:
+    simulation, other = Outcome(SIMULATION_ROW, "simulation", seen={"seeds": 10}), Outcome(10, "another")
+    published = report_of(simulation, Outcome(2, "a kill", violations=["I6: exited: a | b"]), other)
+    repeated = Outcome(2, "a kill", events=5)
+    assert report_of(repeated, published=published) == report_of(simulation, repeated, other)
