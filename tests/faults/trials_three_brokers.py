@@ -13,8 +13,9 @@ import pytest
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from fluvial.cluster import LocalCluster
+from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import admin_client, topic_shapes
 from fluvial.transport.offsets import offsets_at
 from support.transport import produce
 from support.trials.report import SEED, Outcome
@@ -63,6 +64,14 @@ def finish(outcome: Outcome, kafka: KafkaSettings, topic: str, writer: Writer, *
     outcome.require_invariants()
 
 
+def is_described(admin: AdminClient, topic: str) -> bool:
+    """Return whether Kafka describes a topic within some seconds."""
+    try:
+        return topic in topic_shapes(admin, [topic], 3.0)
+    except TransportError:
+        return False
+
+
 def test_another_replica_becomes_leader_after_a_kill(
     brokers: LocalCluster, kafka: KafkaSettings, rng: random.Random
 ) -> None:
@@ -83,7 +92,7 @@ def test_another_replica_becomes_leader_after_a_kill(
 
 
 def test_old_admin_clients_get_offsets_from_a_new_leader(brokers: LocalCluster, kafka: KafkaSettings) -> None:
-    """One client asks while its cached leader is down, the other when that broker is back as a follower."""
+    """One client asks while its cached leader and controller is down, the other when that broker is back as a follower."""
     during, after = admin_client(kafka), admin_client(kafka)
     with placed_topic(kafka, [[1, 2, 3]]) as topic:
         produce(kafka, topic, [b"event"] * 3)
@@ -92,8 +101,11 @@ def test_old_admin_clients_get_offsets_from_a_new_leader(brokers: LocalCluster, 
             return offsets_at(admin, [(topic, 0)], OffsetSpec.latest(), 30)[topic, 0]
 
         assert end_offset(during) == end_offset(after) == 3
+        # With KRaft, each response names a random broker as the controller.
+        until(lambda: during.list_topics(topic, timeout=10).controller_id == 1, 60, "the client asks broker 1")
         brokers.kill("kafka-1")
         assert end_offset(during) == 3
+        until(lambda: is_described(during, topic), 30, "another broker describes the topic")
         brokers.start_server("kafka-1")
         assert end_offset(after) == 3
 

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 
-from confluent_kafka import KafkaException, TopicCollection, TopicPartition
+from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
 from fluvial.change import ChangeError
@@ -76,15 +76,13 @@ def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployme
 
 async def wait_for_revision(settings: Settings, revision: int) -> str:
     """Return the reason for a restart, as soon as the record of the deployment has another revision."""
-    # Asking for a topic must not create it with the broker's defaults.
-    admin = admin_client(settings.kafka, {"allow.auto.create.topics": False, "log_level": 2})
+    admin = admin_client(settings.kafka, {"log_level": 2})
     place = TopicPartition(settings.kafka.topic(deployment_topic(settings.worker.group)), 0)
     seen = 0
     while True:
-        # This keeps the leader current (see `fluvial.transport.offsets`) without a thread, which would delay a stop.
-        admin.describe_topics(TopicCollection([place.topic]), request_timeout=ANSWER_SECONDS)
         await asyncio.sleep(POLL_SECONDS)
         try:
+            # Not `fluvial.transport.offsets`, whose thread would delay a stop. An outdated leader soon expires.
             (answer,) = admin.list_offsets({place: OffsetSpec.latest()}, request_timeout=ANSWER_SECONDS).values()
             end = (await asyncio.shield(asyncio.wrap_future(answer))).offset
             if end != seen and (await asyncio.to_thread(read_deployment, settings)).revision != revision:

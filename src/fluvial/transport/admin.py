@@ -36,10 +36,18 @@ ANSWER_SECONDS = 30.0
 
 METADATA_TIMEOUT_SECONDS = 30.0
 
+_ADMIN_OPTIONS = {
+    # Most requests go to the broker that the last metadata named as controller. If that is down, they all fail until the next
+    # refresh, which is after five minutes by default. Cached leaders expire after three intervals.
+    "topic.metadata.refresh.interval.ms": 5_000,
+    # Asking for a topic must not create it with the broker's defaults.
+    "allow.auto.create.topics": False,
+}
+
 
 def admin_client(kafka: KafkaSettings, options: Mapping[str, Any] | None = None) -> AdminClient:
     """Return an admin client with additional librdkafka options. Keep a reference until its responses have arrived."""
-    return AdminClient({**librdkafka_config(kafka), **(options or {})})
+    return AdminClient({**librdkafka_config(kafka), **_ADMIN_OPTIONS, **(options or {})})
 
 
 def topic_ids(admin: AdminClient, topics: list[str]) -> dict[str, str]:

@@ -1,7 +1,8 @@
 """Ask the leaders of partitions for offsets, also after a leader has changed.
 
 `AdminClient.list_offsets` takes the leaders from librdkafka's cache, which it does not refresh after a failure. A client that has
-outlived a leader would get errors for many minutes. If that broker is down, it even gets `OFFSET_INVALID` without any error.
+outlived a leader would get errors until the entry expires. If that broker is down, it even gets `OFFSET_INVALID` without
+any error.
 """
 
 import contextlib
