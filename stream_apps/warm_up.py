@@ -48,9 +48,14 @@ TIMES = (0, 10**12, 0)
 
 
 def compile_all(catalog: Catalog) -> None:
+    """Like `compile_declared`, and also all built-in aggregates, so that no other combination of them has to wait later."""
+    compile_declared(catalog)
+    compile_built_in_aggregates()
+
+
+def compile_declared(catalog: Catalog) -> None:
     """Fill the cache with the compiled code that workers of a catalog need. No server is contacted. Blocking."""
     _warm_up_plans(catalog, catalog.plans())
-    compile_built_in_aggregates()
     compile_kernels()
     compile_writing_kernels()
 
@@ -63,7 +68,8 @@ def try_pipelines(catalog: Catalog, pipelines: Collection[Pipeline]) -> None:
     """
     topics = {p.source for p in pipelines} | {p.rekey.source for p in pipelines if p.rekey is not None}
     topics |= {p.source for p in catalog.pipelines if p.result_topic in topics}
-    _warm_up_plans(catalog, {topic: plan for topic, plan in catalog.plans().items() if topic in topics})
+    with announced_compilation(log.info):
+        _warm_up_plans(catalog, {topic: plan for topic, plan in catalog.plans().items() if topic in topics})
 
 
 def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan]) -> None:
@@ -71,7 +77,7 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan]) -> None:
     encoders = {t.name: Encoder(schemas[t.name], 1) for t in catalog.topics if t.role not in ("events", "dead-letter")}
     dead_letter = DatumWriter(load_schema("fluvial.DeadLetter"), 1)
     writers = TopicEncoders(encoders, dead_letter, catalog.kafka.topic(ALERTS_TOPIC))
-    warm_up(plans, schemas, writers, dict.fromkeys(schemas, 1), key_fields(catalog, plans))
+    _process_samples(plans, schemas, writers, dict.fromkeys(schemas, 1), key_fields(catalog, plans))
 
 
 def warm_up(

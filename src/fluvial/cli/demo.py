@@ -1,5 +1,7 @@
 """``fluvial demo``: the whole pipeline on real servers."""
 
+import gzip
+import json
 import os
 import shlex
 import shutil
@@ -16,6 +18,8 @@ KEYS = Path(".fluvial") / "demo-data" / "pseudonyms.keys"
 REGISTRY = Path(".fluvial") / "demo-data" / "sensors.csv"
 LATE_READING = Path(".fluvial") / "demo-data" / "late.csv"
 DECLARATION = "fluvial.cli.demo_declaration"
+# Nearly every edit makes four rows. Writing those of the whole day would take half a minute on two cores.
+FIRST_EDIT = "2015-09-12T18:00"
 SENSORS = 200
 BUILDINGS = ("east", "north", "south", "west")
 # 69 minutes of readings, so that the first hour is final.
@@ -37,7 +41,7 @@ def demo(
 ) -> None:
     """Run the whole pipeline on this machine.
 
-    Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, publishes 39,244 real Wikipedia edits and
+    Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, publishes 10,853 real Wikipedia edits and
     simulated readings of 200 sensors (out of order, some sent twice, some late), aggregates them, and shows the tables.
     A pipeline of its own joins a lookup table; SQL shows its rows before and after a late reading is repaired.
     Each step is a command that you can run yourself. The servers are stopped at the end.
@@ -60,10 +64,11 @@ def demo(
     }
     with progress() as report:
         edits = wikipedia_edits(FOLDER.parent / "demo-data", report)
+    keep_edits_from(edits, FIRST_EDIT)
     write_inputs()
     # On a new machine, the first worker compiles code for a minute. The steps before it mostly wait for servers.
     compiling = subprocess.Popen(
-        ["nice", sys.executable, "-m", "fluvial", "compile"],  # noqa: S607
+        ["nice", sys.executable, "-m", "fluvial", "compile", "--only-declared"],  # noqa: S607
         env=environment,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -84,7 +89,7 @@ def demo(
         step("Topics, schemas and tables", "init", "--quiet")
         step("The building of each sensor", "lookups", "load", "sensors", str(REGISTRY))
         step(
-            "Real events: a day of edits in 51 Wikipedias (channel → network, user → author, page → hashtag)",
+            "Real events: six hours of edits in 50 Wikipedias (channel → network, user → author, page → hashtag)",
             "import", "social.posts", str(edits), "--format", "ndjson", "--map", "author_id=user",
             "--map", "network=channel", "--map", "hashtags=page", "--map", "text=comment", "--map", "event_time=time",
             "--hash", "post_id=time,user,page", "--complete",
@@ -138,6 +143,13 @@ def demo(
         typer.echo(
             f"The image is in {IMAGE}. To keep the servers and view the results in a browser: {program} demo --keep"
         )
+
+
+def keep_edits_from(file: Path, first_time: str) -> None:
+    """Remove the earlier edits from a file of `wikipedia_edits`."""
+    lines = gzip.decompress(file.read_bytes()).splitlines(keepends=True)
+    kept = [line for line in lines if json.loads(line)["time"] >= first_time]
+    file.write_bytes(gzip.compress(b"".join(kept), compresslevel=1))
 
 
 def write_inputs() -> None:

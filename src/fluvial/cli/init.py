@@ -22,6 +22,9 @@ def compile_code(
     everything: Annotated[
         bool, typer.Option("--all", help="Also compile for the other services, and for all windows and alert rules.")
     ] = False,
+    only_declared: Annotated[
+        bool, typer.Option("--only-declared", help="Skip the built-in aggregates that no pipeline uses.")
+    ] = False,
 ) -> None:
     """Compile the worker's code for this machine.
 
@@ -32,9 +35,11 @@ def compile_code(
     """
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.stream_apps.warm_up import compile_all
+    from fluvial.stream_apps.warm_up import compile_all, compile_declared
 
-    compile_all(load_catalog(load_settings()))
+    if everything and only_declared:
+        raise typer.BadParameter("--all and --only-declared contradict each other; use one of them")
+    (compile_declared if only_declared else compile_all)(load_catalog(load_settings()))
     if everything:
         from fluvial.run.precompile import compile_services
 
