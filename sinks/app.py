@@ -190,7 +190,7 @@ class Sink:
         if unknown:
             raise SinkError(
                 f"rows of {topic.name} have {', '.join(unknown)}, which table {plan.keyspace}.{plan.name} lacks",
-                hint="add the columns with a migration, then run `fluvial init`",
+                hint="run `fluvial apply` if a pipeline has changed; otherwise add the columns with a migration",
             )
         row_batches(plan, columns, none, stamps, now_ms=0, rows_per_batch=1, owner=self._owner)
 

@@ -33,7 +33,7 @@ SERVICES = ("worker-0", "worker-1", "sink-0", "sink-1", "ticker", "copier")
 SURVIVORS = ("worker-0", "sink-0")
 
 PEAK, WITH_LOW = '"peak": Max("power")}', '"peak": Max("power"), "low": Min("power")}'
-NOT_APPLIED_YET = "or `fluvial apply` if a pipeline has changed"
+NOT_APPLIED_YET = "`fluvial apply` if a pipeline has changed"
 CHANGED_STATEMENTS = STATEMENTS | {
     "meter_hour": STATEMENTS["meter_hour"].replace("max(power) AS peak", "max(power) AS peak, min(power) AS low")
 }
