@@ -176,6 +176,10 @@ def main(arguments: list[str] | None = None) -> None:
         # A small query spends most of its time on imports, whose objects are no garbage.
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)
+    if (sys.argv[1:2] if arguments is None else arguments[:1]) in (["worker"], ["run"], ["copier"]):
+        from fluvial.run.memory import reuse_batch_memory
+
+        reuse_batch_memory()  # before the check of the servers starts threads
     command = typer.main.get_command(build_app(["query"] if only_query else COMMAND_FILES))
     if isinstance(command, TyperGroup):
         check_first(command)

@@ -14,6 +14,7 @@ def reuse_batch_memory() -> None:
     """Let all threads take the memory of their batches from one heap.
 
     By default, glibc keeps freed memory separately for each thread, and maps large blocks anew, which costs page faults.
+    Call it before any client of Kafka starts its threads: heaps that exist stay in use, and glibc fixes their limit early.
     """
     if owns_process() and platform.libc_ver()[0] == "glibc":
         set_option = ctypes.CDLL(None).mallopt

@@ -1,0 +1,42 @@
+"""A worker has one heap, however many threads its clients start. Each further one would keep its own freed memory."""
+
+import platform
+import subprocess
+import sys
+
+import pytest
+
+PROGRAM = """
+import ctypes
+import sys
+import threading
+
+from fluvial.cli import main
+from fluvial.monitoring import servers
+
+
+def start_threads_and_list_heaps(*_):
+    together = threading.Barrier(12)
+    threads = [threading.Thread(target=lambda: (bytes(10_000), together.wait())) for _ in range(together.parties)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    ctypes.CDLL(None).malloc_stats()
+    sys.exit(0)
+
+
+# The first step that contacts Kafka.
+servers.require = start_threads_and_list_heaps
+main(sys.argv[1:])
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+@pytest.mark.parametrize("command", ["worker", "run", "copier"])
+def test_threads_of_the_first_clients_get_no_heaps(command: str, tmp_path) -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, command], cwd=tmp_path, capture_output=True, text=True, check=True
+    )
+    # A library may have started a thread while it was imported.
+    assert 1 <= done.stderr.count("Arena ") <= 2
