@@ -39,6 +39,9 @@ T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
+# Those of the open blocks of `stop_on_signal`, oldest first.
+_stop_events: list[asyncio.Event] = []
+
 
 def owns_process() -> bool:
     """Return whether a service may handle signals and tune the process. In another program, it runs in a thread of its own."""
@@ -47,22 +50,34 @@ def owns_process() -> bool:
 
 @contextmanager
 def stop_on_signal() -> Iterator[asyncio.Event]:
-    """Yield an event that SIGINT and SIGTERM set while the block runs. Requires an event loop."""
+    """Yield an event that SIGINT and SIGTERM set while the block runs; of several blocks, in the newest. Needs an event loop."""
     stop = asyncio.Event()
-    with _handling(SIGNALS, stop.set):
+    if not owns_process():
         yield stop
+        return
+    loop = asyncio.get_running_loop()
+    _stop_events.append(stop)
+    for number in SIGNALS:
+        loop.add_signal_handler(number, lambda: _stop_events and _stop_events[-1].set())
+    try:
+        yield stop
+    finally:
+        _stop_events.remove(stop)
+        for number in () if _stop_events else SIGNALS:
+            loop.remove_signal_handler(number)
 
 
 @contextmanager
-def _handling(signals: Sequence[signal.Signals], handler: Callable[[], None]) -> Iterator[None]:
-    loop, handled = asyncio.get_running_loop(), signals if owns_process() else ()
-    for s in handled:
-        loop.add_signal_handler(s, handler)
+def _handling(number: signal.Signals, handler: Callable[[], None]) -> Iterator[None]:
+    if not owns_process():
+        yield
+        return
+    loop = asyncio.get_running_loop()
+    loop.add_signal_handler(number, handler)
     try:
         yield
     finally:
-        for s in handled:
-            loop.remove_signal_handler(s)
+        loop.remove_signal_handler(number)
 
 
 async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> None:
@@ -87,7 +102,7 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
                     app.leaves_group = False
                 stop.set()
 
-            with _handling([signal.SIGUSR1], stop_for_restart):
+            with _handling(signal.SIGUSR1, stop_for_restart):
                 log.info("starting %s", ", ".join(str(app.conf.id) for app in apps))
                 ends.append(asyncio.create_task(stop.wait()))
                 done, _ = await asyncio.wait([*running, *ends], return_when=asyncio.FIRST_COMPLETED)
@@ -117,22 +132,21 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
     happens when one of the ``changes`` returns a reason.
     """
 
-    async def watched() -> bool:
-        watches = [asyncio.create_task(_stop_after(change)) for change in (watch_rotation(settings), *changes)]
+    async def watched() -> None:
+        watches = [asyncio.create_task(restart.after(change)) for change in (watch_rotation(settings), *changes)]
         try:
             await service
         finally:
             exit_timer.start()
             for watch in watches:
                 watch.cancel()
-        return any(watch.done() for watch in watches)
 
-    exit_timer = threading.Timer(EXIT_SECONDS, _exit_at_once)
+    restart, exit_timer = _Restart(), threading.Timer(EXIT_SECONDS, _exit_at_once)
     try:
-        must_restart = asyncio.run(watched())
+        asyncio.run(watched())
     finally:
         exit_timer.cancel()
-    if must_restart:
+    if restart.is_due:
         sys.stdout.flush()
         os.closerange(3, 1 << 16)  # connections of C libraries would remain open
         os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606 — the command that started this process
@@ -151,13 +165,27 @@ def watch_rotation(settings: Settings) -> Callable[[], Coroutine[Any, Any, str]]
     return partial(_rotation, files, _digest(files))
 
 
-async def _stop_after(change: Callable[[], Awaitable[str]]) -> None:
-    """Wait for a change, and send SIGTERM to this process."""
-    reason = await change()
-    while signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:  # noqa: ASYNC110 — it would kill a service that is starting
-        await asyncio.sleep(0.5)
-    log.warning("%s: restarting", reason)
-    os.kill(os.getpid(), signal.SIGTERM)
+class _Restart:
+    """Stops a service for a restart. A signal that arrives while it stops lets it finish, and cancels the restart."""
+
+    def __init__(self) -> None:
+        self._cancelled: asyncio.Event | None = None
+
+    @property
+    def is_due(self) -> bool:
+        return self._cancelled is not None and not self._cancelled.is_set()
+
+    async def after(self, change: Callable[[], Awaitable[str]]) -> None:
+        """Wait for a change, and stop the service. Cancel this call when it has stopped."""
+        reason = await change()
+        while not _stop_events:  # noqa: ASYNC110 — the service is still starting
+            await asyncio.sleep(0.5)
+        if self._cancelled is not None or _stop_events[-1].is_set():
+            return
+        log.warning("%s: restarting", reason)
+        _stop_events[-1].set()
+        with stop_on_signal() as self._cancelled:
+            await self._cancelled.wait()
 
 
 async def _rotation(files: Sequence[Path], first: bytes) -> str:

@@ -145,7 +145,7 @@ class Processes:
 
     def _has_started(self, name: str) -> bool:
         log = (self.folder / f"{name}.log").read_text(errors="replace").rpartition(STARTED)[2]
-        return "starting " in log
+        return "starting " in log.rpartition(": restarting")[2]
 
     def _measure(self, m: ManagedProcess) -> None:
         assert m.process is not None
