@@ -199,7 +199,7 @@ def _parse(content: Any) -> Message:
     if "pipeline" in content:
         keys, since = (np.frombuffer(base64.b64decode(content[name]), "<i8") for name in ("keys", "since"))
         fields = [spans_from_strings(list(map(base64.b64decode, texts))) for texts in content.get("fields", ())]
-        if any(len(column) != len(keys) for column in (since, *fields)):
+        if {len(since), *map(len, fields)} != {len(keys)}:
             raise ValueError("keys, times and fields differ in number")
         return Request(str(content["pipeline"]), generation, keys, since, fields)
     return Answer(

@@ -48,6 +48,11 @@ def owns_process() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
+def _set_newest_stop_event() -> None:
+    if _stop_events:
+        _stop_events[-1].set()
+
+
 @contextmanager
 def stop_on_signal() -> Iterator[asyncio.Event]:
     """Yield an event that SIGINT and SIGTERM set while the block runs; of several blocks, in the newest. Needs an event loop."""
@@ -58,7 +63,7 @@ def stop_on_signal() -> Iterator[asyncio.Event]:
     loop = asyncio.get_running_loop()
     _stop_events.append(stop)
     for number in SIGNALS:
-        loop.add_signal_handler(number, lambda: _stop_events and _stop_events[-1].set())
+        loop.add_signal_handler(number, _set_newest_stop_event)
     try:
         yield stop
     finally:
