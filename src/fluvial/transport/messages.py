@@ -2,10 +2,11 @@
 
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
 import numpy as np
-from confluent_kafka import Consumer, KafkaError, Message, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 from fluvial.errors import TransportError
 from fluvial.records import RecordColumns, Spans
@@ -14,6 +15,8 @@ from fluvial.transport.connection import librdkafka_config, librdkafka_producer_
 
 SILENCE_SECONDS = 30.0
 RANGE_SECONDS, RANGE_FETCH_BYTES = 10.0, 64 << 10
+# Left to itself, librdkafka looks up the leaders of a newly assigned topic after up to this time.
+LEADER_LOOKUP_SECONDS = 1.0
 
 Offsets = dict[tuple[str, int], int]
 
@@ -126,6 +129,8 @@ class RangeReader:
             TransportError: Kafka is unavailable or denies access.
         """
         records: list[PlainRecord] = []
+        with suppress(KafkaException):  # it only saves time
+            self._consumer.list_topics(topic, timeout=LEADER_LOOKUP_SECONDS)
         self._consumer.assign([TopicPartition(topic, partition, begin)])
         try:
             while not records or records[-1].offset + 1 < end:
