@@ -20,10 +20,10 @@ LATE_READING = Path(".fluvial") / "demo-data" / "late.csv"
 DECLARATION = "fluvial.cli.demo_declaration"
 # Nearly every edit makes four rows. Writing those of the whole day would take half a minute on two cores.
 FIRST_EDIT = "2015-09-12T18:00"
-SENSORS = 200
+SENSORS = 100
 BUILDINGS = ("east", "north", "south", "west")
 # 69 minutes of readings, so that the first hour is final.
-EVENTS = 330_000
+EVENTS = 165_000
 FIRST_HOUR = (
     "SELECT building, readings::INT AS readings, mean, max FROM building_hour "
     "WHERE metric = 'temperature' AND window_start = '2026-06-01 06:00' ORDER BY building"
@@ -42,7 +42,7 @@ def demo(
     """Run the whole pipeline on this machine.
 
     Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, publishes 10,853 real Wikipedia edits and
-    simulated readings of 200 sensors (out of order, some sent twice, some late), aggregates them, and shows the tables.
+    simulated readings of 100 sensors (out of order, some sent twice, some late), aggregates them, and shows the tables.
     A pipeline of its own joins a lookup table; SQL shows its rows before and after a late reading is repaired.
     Each step is a command that you can run yourself. The servers are stopped at the end.
 
@@ -68,7 +68,7 @@ def demo(
     write_inputs()
     # On a new machine, the first worker compiles code for a minute. The steps before it mostly wait for servers.
     compiling = subprocess.Popen(
-        ["nice", sys.executable, "-m", "fluvial", "compile", "--only-declared"],  # noqa: S607
+        [sys.executable, "-m", "fluvial", "compile", "--only-declared"],
         env=environment,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -95,7 +95,7 @@ def demo(
             "--hash", "post_id=time,user,page", "--complete",
         )  # fmt: skip
         step(
-            "Simulated events: 200 sensors, up to 90 s out of order, 1 % sent twice",
+            f"Simulated events: {SENSORS} sensors, up to 90 s out of order, 1 % sent twice",
             "simulate", "sensors", "--keys", str(SENSORS), "--events", str(events), "--start", "2026-06-01T06:00:00Z",
             "--disorder", "90", "--duplicates", "0.01",
         )  # fmt: skip
