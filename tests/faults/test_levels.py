@@ -20,3 +20,14 @@ def test_only_lasting_growth_is_reported(megabytes, has_levelled_off):
         levels.add(step / 100, "worker", "MB of memory", megabytes(step / 100))
 
     assert [level.has_levelled_off for level in levels.compare()] == [has_levelled_off]
+
+
+@pytest.mark.parametrize("start", range(0, 60, 10))
+@pytest.mark.parametrize(("leak_per_hour", "has_levelled_off"), [(0, True), (3, False)])
+def test_windows_of_an_hour_neither_look_like_a_leak_nor_hide_one(start, leak_per_hour, has_levelled_off):
+    levels = Levels()
+    for minute in range(121):
+        megabytes = 8 + 6 * ((start + minute) % 60 / 60) + leak_per_hour * minute / 60
+        levels.add(minute / 120, "checkpoints", "MB of state", megabytes)
+
+    assert [level.has_levelled_off for level in levels.compare()] == [has_levelled_off]

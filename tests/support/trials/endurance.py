@@ -66,6 +66,8 @@ class EnduranceTrial(ConvergenceTrial):
         stack.callback(orders.stopped.set)
         orders.start()
         producer = self._start_producer(stack)
+        # An open session keeps all its events, so the state of endless ones could not level off.
+        producer.authors_take_turns = True
         producer.unreliable_share, self._loaded_since = UNRELIABLE_SHARE, time.monotonic()
 
         self._inject_faults_until(CHANGE_AT_SHARE)

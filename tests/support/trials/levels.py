@@ -6,9 +6,11 @@ from dataclasses import dataclass
 from statistics import median
 
 # Shares of the run whose medians are compared. Before the first, the services restart for a change, and their caches fill.
-EARLIER, LATER = (0.5, 0.7), (0.8, 1.0)
+PERIODS = (0.5, 0.7), (0.8, 1.0)
+# Windows of an hour fill and close, so those of the state are an hour apart in a run of two hours.
+PERIODS_OF_STATE = (0.35, 0.5), (0.85, 1.0)
 TOLERATED_GROWTH = 0.1
-# By unit: growth that is no sign of a leak, however small the level is. The windows of days and sessions are still filling.
+# By unit: growth that is no sign of a leak, however small the level is. The windows of days are still filling.
 TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0, "MB of state": 2.0}
 
 
@@ -41,7 +43,8 @@ class Levels:
     def compare(self) -> Iterator[Level]:
         """Yield the level of each quantity. All must have samples in both periods."""
         for (subject, unit), samples in sorted(self._samples.items()):
+            periods = PERIODS_OF_STATE if unit == "MB of state" else PERIODS
             earlier, later = (
-                median(amount for share, amount in samples if begin <= share <= end) for begin, end in (EARLIER, LATER)
+                median(amount for share, amount in samples if begin <= share <= end) for begin, end in periods
             )
             yield Level(subject, unit, earlier, later)

@@ -16,7 +16,7 @@ from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.record_batches import TICK_HEADER
-from support.all_tables import TOPICS, Event, random_event
+from support.all_tables import AUTHORS, TOPICS, Event, random_event
 
 STEP_SECONDS = 0.1
 DUPLICATES = 0.1
@@ -24,6 +24,8 @@ LONGEST_DELAY_MS = 10 * MINUTE_MS
 # After this time, even the windows of months have closed.
 CLOSING_MS = 200 * DAY_MS
 FLUSH_SECONDS = 120
+# Until an author's next turn, the session has closed.
+TURN_MS = 2 * MINUTE_MS
 
 
 class SteadyProducer(threading.Thread):
@@ -105,7 +107,8 @@ class SteadyProducer(threading.Thread):
 class PlainProducer(SteadyProducer):
     """Sends live events of some of `TOPICS` as Avro, and their planned history once ``with_history`` is set.
 
-    ``unreliable_share`` of the live events are late, and as many are repeated.
+    ``unreliable_share`` of the live events are late, and as many are repeated. Unless ``authors_take_turns``, all authors
+    post all the time, so their sessions never close.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog, topics: Sequence[str], rng: random.Random) -> None:
@@ -117,6 +120,7 @@ class PlainProducer(SteadyProducer):
         self._history_per_step = self._history_due = 0.0
         self.with_history = threading.Event()
         self.unreliable_share = 0.0
+        self.authors_take_turns = False
 
     @property
     def has_history(self) -> bool:
@@ -138,7 +142,10 @@ class PlainProducer(SteadyProducer):
 
     def step(self, now_ms: int) -> None:
         for topic in self.sent:
-            self.send_unreliably(topic, random_event(self._rng, topic, now_ms), self.unreliable_share)
+            event = random_event(self._rng, topic, now_ms)
+            if self.authors_take_turns and "author_id" in event:
+                event["author_id"] = AUTHORS[now_ms // TURN_MS % len(AUTHORS)]
+            self.send_unreliably(topic, event, self.unreliable_share)
         self._history_due += self._history_per_step * self.with_history.is_set()
         while self._history and self._history_due >= 1:
             self.send(*self._history.pop())

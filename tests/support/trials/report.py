@@ -118,7 +118,7 @@ def _endurance(run: dict[str, Any]) -> str:
         "rows compared with SQL": f"{run['rows']:,}",
         "alerts compared with the tables": f"{sum(seen.get('alerts', {}).values()):,}",
         "largest process": f"{run['peak_mb']:.0f} MB",
-        "levels, at 50 to 70 % and in the last fifth": "<br>".join(seen["levels"]),
+        "levels, in the middle and at the end": "<br>".join(seen["levels"]),
         "violations": _violations([run]),
         "run": _when_and_where(run),
     }
