@@ -68,6 +68,11 @@ class Manifest:
         found: Mapping[str, Mapping[str, int]] = self.values.get("ledger", {})
         return found
 
+    @property
+    def has_due_repairs(self) -> bool:
+        """Whether a pipeline has something to recompute."""
+        return any(counts.get("repair_due") for counts in self.ledger.values())
+
     def blocks(self) -> Iterator[StoredBlock]:
         """Yield every block."""
         for arrays in self.arrays.values():

@@ -113,6 +113,13 @@ class StoredManifest:
         """Return the numbers of its chunks by record key."""
         return {chunk_key(place, self.writer, n): n for n in self.manifest.chunks()}
 
+    def lacks_repairs_of(self, other: "StoredManifest") -> bool:
+        """Return whether another writer has processed the same records, and has done the repairs that are due here."""
+        own, theirs = self.manifest, other.manifest
+        if self.writer == other.writer or not own.has_due_repairs or theirs.has_due_repairs:
+            return False
+        return own.next_offset == theirs.next_offset and own.values["components"] == theirs.values["components"]
+
 
 @dataclass(slots=True)
 class StoredCheckpoints:
@@ -130,7 +137,13 @@ class StoredCheckpoints:
         """Return the manifests whose chunks all exist, newest first. A rebuild sets the offset back, in a new revision."""
         there = [m for m in self.manifests.values() if m.keys(self.place).keys() <= self.keys.keys()]
         there.reverse()  # repairs change the state without another record, so of equal offsets the later manifest counts
-        return sorted(there, key=lambda m: (m.manifest.values.get("revision", 0), m.manifest.next_offset), reverse=True)
+
+        def progress(stored: StoredManifest) -> tuple[int, int, bool]:
+            # A former owner may write last. In an idle partition, the ledger would show its repairs as pending for good.
+            is_outdated = any(map(stored.lacks_repairs_of, there))
+            return stored.manifest.values.get("revision", 0), stored.manifest.next_offset, not is_outdated
+
+        return sorted(there, key=progress, reverse=True)
 
     def take(self, writer: str, what: str, record: "StoredRecord") -> None:
         """Add a record."""

@@ -303,6 +303,20 @@ def test_former_owner_cannot_damage_checkpoints() -> None:
         assert same(table(9000, offset), found[1])
 
 
+@pytest.mark.parametrize(("former_next_offset", "due"), [(1, 0), (2, 29)], ids=["level", "an operator is ahead"])
+def test_former_owner_does_not_hide_finished_repairs(former_next_offset: int, due: int) -> None:
+    """A suspended worker wakes up, reads to the end of an idle partition and writes a checkpoint, before it is expelled."""
+    topic = Topic()
+    repaired, unrepaired = snapshot(table(10)), snapshot(table(10))
+    repaired["ledger"]["p"]["repaired"] = unrepaired["ledger"]["p"]["repair_due"] = 29
+    unrepaired["components"]["p"]["next_offset"] = former_next_offset
+    for written in (repaired, unrepaired):
+        asyncio.run(topic.store().write(topic, HERE, 10, written))
+
+    _, ledger = topic.store().ledgers([HERE])[HERE]
+    assert ledger["p"].get("repair_due", 0) == due
+
+
 def test_returning_owner_does_not_rely_on_deleted_chunks() -> None:
     topic = Topic()
     first, second = topic.store(), topic.store()
