@@ -6,6 +6,7 @@ import re
 import time
 from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
@@ -95,6 +96,9 @@ def read_messages(
         }
     )
     try:
+        # Without the leader, librdkafka postpones the query of the first offset by half a second.
+        with suppress(KafkaException):
+            consumer.list_topics(topic, timeout=0.5)
         consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING if begin is None else begin)])
         deadline = time.monotonic() + READ_TIMEOUT_SECONDS
         while True:
