@@ -29,7 +29,9 @@ from support.trials.servers import whole
 from support.waiting import until
 
 PURPOSES: tuple[Purpose, ...] = ("write", "read")
-LEVELS: tuple[Consistency, ...] = ("ONE", "LOCAL_QUORUM", "ALL")
+# Requests per second. Until a dead node is known to be down, a request at ALL occupies one of a coordinator's 128 threads
+# for up to 10 s. Many of them would stall the other levels too.
+RATES: dict[Consistency, float] = {"ONE": 25.0, "LOCAL_QUORUM": 25.0, "ALL": 2.0}
 KEYS = 1000
 TIMEOUT_SECONDS = 5.0
 LONG_TIMEOUT_SECONDS = 60.0
@@ -314,8 +316,8 @@ class RequestLoop(NumberedRequests):
     Requests time out after 5 s and are not retried, so that the journal has the result of each single request.
     """
 
-    def __init__(self, rows: Rows, purpose: Purpose, level: Consistency, *, rate: float = 25.0) -> None:
-        super().__init__(rate)
+    def __init__(self, rows: Rows, purpose: Purpose, level: Consistency) -> None:
+        super().__init__(RATES[level])
         self._rows, self.purpose, self.level = rows, purpose, level
         settings = rows.cassandra.model_copy(update={"write_consistency": level, "read_consistency": level})
         self._session = connect(settings, purpose)
@@ -351,7 +353,7 @@ class RequestLoop(NumberedRequests):
 def request_loops(rows: Rows) -> Iterator[list[RequestLoop]]:
     """Read and write concurrently at all consistency levels."""
     with ExitStack() as stack:
-        yield [stack.enter_context(RequestLoop(rows, purpose, level)) for purpose in PURPOSES for level in LEVELS]
+        yield [stack.enter_context(RequestLoop(rows, purpose, level)) for purpose in PURPOSES for level in RATES]
 
 
 def during(loops: Sequence[RequestLoop], begin: float, end: float) -> dict[str, dict[str, object]]:
