@@ -16,6 +16,8 @@ from support.waiting import until
 pytestmark = [pytest.mark.integration, pytest.mark.faults, pytest.mark.timeout(1500)]
 
 STALL_SECONDS = 3.0
+# For a node that is not yet known to be down, a write only becomes a hint after the timeout of 5 s.
+HINT_DELAY_SECONDS = 8.0
 OLD, NEW = range(KEYS // 2), range(KEYS // 2, KEYS)
 
 
@@ -40,7 +42,8 @@ def test_nodes_fail_and_return_one_by_one(three_nodes: LocalCluster) -> None:
         with timed(times, "one node killed"):
             cluster.kill(f"cassandra-{a}")
             time.sleep(rng.uniform(12, 15))
-        changed = rows.write("LOCAL_QUORUM", OLD, 1, [NODE_HOSTS[b - 1], NODE_HOSTS[c - 1]])
+        # The coordinator keeps the hints, so it must not be the node that is killed next.
+        changed = rows.write("LOCAL_QUORUM", OLD, 1, [NODE_HOSTS[c - 1]])
         observed = during(loops, *times["one node killed"])
         stalled = float(str(observed["write at LOCAL_QUORUM"]["longest_gap"]))
         stalls = [f"I6: writes at LOCAL_QUORUM stalled for {stalled} s"] if stalled > STALL_SECONDS else []
@@ -56,9 +59,8 @@ def test_nodes_fail_and_return_one_by_one(three_nodes: LocalCluster) -> None:
         _write(13, "SIGKILL 2 of 3 nodes", [f"kill cassandra-{b}"], loops, observed, without_quorum)
         # A killed node loses the hints of its last seconds. Only these bring the rows to the other nodes.
         hints = cluster.directory / f"cassandra-{c}" / "data" / "hints"
-        until(
-            lambda: any(f.stat().st_mtime > written for f in hints.iterdir()), 60, "the last node has saved its hints"
-        )
+        hinted = written + HINT_DELAY_SECONDS
+        until(lambda: any(f.stat().st_mtime > hinted for f in hints.iterdir()), 60, "the last node has saved its hints")
         cluster.kill(f"cassandra-{c}")
 
     cluster.start_server(f"cassandra-{b}")
