@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka.admin import AdminClient
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
 from fluvial.avro.registry import Registry
@@ -26,7 +26,7 @@ from fluvial.settings import RegistrySettings, Settings
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.erased import ERASED_TOPIC
 from support.servers import drop_keyspace
-from support.waiting import until
+from support.transport import change_topic_setting
 
 pytestmark = pytest.mark.integration
 
@@ -122,17 +122,7 @@ def test_second_run_finds_no_differences(deployment: Deployment) -> None:
 
 def test_different_topic_settings_are_reported_but_not_changed(deployment: Deployment) -> None:
     deployment.init()
-    admin = AdminClient(librdkafka_config(deployment.settings.kafka))
-    change = ConfigEntry("retention.ms", "1000", incremental_operation=AlterConfigOpType.SET)
-    resource = ConfigResource(ConfigResource.Type.TOPIC, deployment.topic, incremental_configs=[change])
-    for future in admin.incremental_alter_configs([resource]).values():
-        future.result(timeout=30)
-
-    def current_retention() -> str:
-        [described] = admin.describe_configs([ConfigResource(ConfigResource.Type.TOPIC, deployment.topic)]).values()
-        return str(described.result(timeout=30)["retention.ms"].value)
-
-    until(lambda: current_retention() == "1000", 120, "the broker has the new setting from the controller")
+    change_topic_setting(deployment.settings.kafka, deployment.topic, "retention.ms", "1000")
     for _ in range(2):
         found = differing(deployment.init(partitions=3))[deployment.topic].differences
         assert [(d.setting, d.found, d.declared) for d in found] == [

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
 from fluvial.audit.ledger import read_ledger
 from fluvial.avro.registry import Registry
@@ -17,11 +16,10 @@ from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.app import FetchOptions
-from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.deployment import Deployment, isolated_pipeline, reading
-from support.transport import committed, eventually, running
+from support.transport import change_topic_setting, committed, eventually, running
 
 pytestmark = [
     pytest.mark.integration,
@@ -98,13 +96,8 @@ async def test_worker_that_waits_for_the_registry_can_be_stopped(kafka: KafkaSet
 async def test_worker_continues_if_kafka_rejects_its_checkpoints(
     kafka: KafkaSettings, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    admin = AdminClient(librdkafka_config(kafka))
-
     def limit_checkpoints(largest: int) -> None:
-        entry = ConfigEntry("max.message.bytes", str(largest), incremental_operation=AlterConfigOpType.SET)
-        topic = ConfigResource(ResourceType.TOPIC, checkpoint_topic(group), incremental_configs=[entry])
-        for altered in admin.incremental_alter_configs([topic]).values():
-            altered.result(30)
+        change_topic_setting(kafka, checkpoint_topic(group), "max.message.bytes", str(largest))
 
     with isolated_pipeline(kafka, tmp_path) as isolated, Registry(isolated.settings.registry) as registry:
         group = isolated.settings.worker.group
@@ -122,5 +115,7 @@ async def test_worker_continues_if_kafka_rejects_its_checkpoints(
                 await eventually(lambda end=count: committed(kafka, group, isolated.topic) == [end])  # type: ignore[misc]
                 await eventually(lambda: "cannot write a checkpoint" in caplog.text)
             await asyncio.to_thread(limit_checkpoints, 1_000_000)
+            # The broker's log takes a setting a moment after the broker reports it, and a stopping worker tries only once.
+            await eventually(lambda: bool(read_ledger(isolated.settings, isolated.catalog)))
         (line,) = await asyncio.to_thread(read_ledger, isolated.settings, isolated.catalog)
     assert (line.records, line.aggregated) == (40, 40)

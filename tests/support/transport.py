@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Any, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from fluvial.records import RecordColumns
 from fluvial.settings import KafkaSettings
@@ -33,6 +33,20 @@ def fresh_topic(kafka: KafkaSettings, partitions: int = 1, **config: str) -> Ite
         yield name
     finally:
         admin.delete_topics([name])[name].result(30)
+
+
+def change_topic_setting(kafka: KafkaSettings, topic: str, setting: str, value: str) -> None:
+    """Change a setting of a topic, and wait until a broker reports it. The controller answers before the brokers know."""
+    admin = AdminClient(librdkafka_config(kafka))
+    change = ConfigEntry(setting, value, incremental_operation=AlterConfigOpType.SET)
+    resource = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=[change])
+    admin.incremental_alter_configs([resource])[resource].result(30)
+
+    def current_value() -> str:
+        [described] = admin.describe_configs([ConfigResource(ConfigResource.Type.TOPIC, topic)]).values()
+        return str(described.result(30)[setting].value)
+
+    until(lambda: current_value() == value, 120, f"{topic} has {setting}={value}")
 
 
 def produce(
