@@ -18,20 +18,13 @@ from typing import TYPE_CHECKING, Protocol
 
 import pytest
 
+from fluvial.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
+
 if TYPE_CHECKING:
     from fluvial.cluster import ClusterSpec, LocalCluster
     from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
 
 LOCAL, CONTAINERS = "local", "containers"
-JAVA_OPTIONS = "JDK_JAVA_OPTIONS"
-# These servers live for minutes, so optimising their code costs more than it saves. Huge pages save page faults.
-QUICK_START = "-XX:TieredStopAtLevel=1 -XX:+UseTransparentHugePages"
-# Flushes and JMX metrics take most of the time of creating and dropping a table. Flushes are only needed after a restart,
-# and this node never restarts.
-NEVER_RESTARTED = (
-    f"{QUICK_START} -Dcassandra.test.flush_local_schema_changes=false -Dcassandra.unsafesystem=true"
-    " -Dcassandra.skip_sync=true -Dorg.apache.cassandra.disable_mbean_registration=true"
-)
 # Environment variable with the directory of the cluster that parallel processes share. It is outside of pytest's temporary
 # directory, which another run may delete while the servers stop.
 SHARED = "SHARED_TEST_CLUSTER"
@@ -71,7 +64,7 @@ class LocalServers:
 
     def _settings_with(self, name: str) -> "Settings":
         with pytest.MonkeyPatch.context() as environ:
-            environ.setenv(JAVA_OPTIONS, NEVER_RESTARTED)
+            environ.setenv(JAVA_OPTIONS, DISPOSABLE_DATA)
             return self._started_with(name)
 
     def _started_with(self, name: str) -> "Settings":

@@ -30,6 +30,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+# These spend most of their time on imports or on compiling, whose objects stay in use. So collections would find little.
+COMMANDS_WITH_LITTLE_GARBAGE = frozenset({"query", "plot", "sql", "ledger", "init", "compile"})
+
 COMMAND_FILES = (
     "demo",
     "cluster",
@@ -171,16 +174,15 @@ def build_app(files: Iterable[str] = COMMAND_FILES) -> typer.Typer:
 
 def main(arguments: list[str] | None = None) -> None:
     """Run one command and exit: 0 on success, 1 on failure, 2 for invalid arguments, 130 on Ctrl-C."""
-    only_query = arguments is None and sys.argv[1:2] == ["query"]
-    if only_query:
-        # A small query spends most of its time on imports, whose objects are no garbage.
+    own_command = sys.argv[1] if arguments is None and sys.argv[1:] else ""
+    if own_command in COMMANDS_WITH_LITTLE_GARBAGE:
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)
     if (sys.argv[1:2] if arguments is None else arguments[:1]) in (["worker"], ["run"], ["copier"]):
         from fluvial.run.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads
-    command = typer.main.get_command(build_app(["query"] if only_query else COMMAND_FILES))
+    command = typer.main.get_command(build_app(["query"] if own_command == "query" else COMMAND_FILES))
     if isinstance(command, TyperGroup):
         check_first(command)
     try:

@@ -50,6 +50,7 @@ def demo(
     """
     from fluvial.cli.console import progress
     from fluvial.cluster.artifacts import wikipedia_edits
+    from fluvial.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
 
     environment = {
         k: v
@@ -62,10 +63,7 @@ def demo(
         "FLUVIAL_LOG_LEVEL": "warning",
         "FLUVIAL_WORKER__DECLARATIONS": DECLARATION,
     }
-    with progress() as report:
-        edits = wikipedia_edits(FOLDER.parent / "demo-data", report)
-    keep_edits_from(edits, FIRST_EDIT)
-    write_inputs()
+    environment.setdefault(JAVA_OPTIONS, QUICK_START if keep else DISPOSABLE_DATA)
     # On a new machine, the first worker compiles code for a minute. The steps before it mostly wait for servers.
     compiling = subprocess.Popen(
         [sys.executable, "-m", "fluvial", "compile", "--only-declared"],
@@ -83,6 +81,10 @@ def demo(
             raise typer.Exit(done.returncode)
 
     try:
+        with progress() as report:
+            edits = wikipedia_edits(FOLDER.parent / "demo-data", report)
+        keep_edits_from(edits, FIRST_EDIT)
+        write_inputs()
         step("Real servers on this machine", "up", "--fresh")
         typer.secho(f"\nA declaration beside the shipped pipelines (worker.declarations = {DECLARATION})", bold=True)
         typer.echo(Path(__file__).with_name("demo_declaration.py").read_text(encoding="utf-8"), nl=False)

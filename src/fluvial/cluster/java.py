@@ -23,6 +23,16 @@ SYSTEM = "system"
 
 ARCHIVING_SECONDS = 300
 
+# Every Java process takes further options from this environment variable.
+JAVA_OPTIONS = "JDK_JAVA_OPTIONS"
+# For servers that live for minutes: optimising their code costs more than it saves. Huge pages save page faults.
+QUICK_START = "-XX:TieredStopAtLevel=1 -XX:+UseTransparentHugePages"
+# For servers whose data need not survive a crash. Flushes and JMX metrics take most of the time of creating and dropping a table.
+DISPOSABLE_DATA = (
+    f"{QUICK_START} -Dcassandra.test.flush_local_schema_changes=false -Dcassandra.unsafesystem=true"
+    " -Dcassandra.skip_sync=true -Dorg.apache.cassandra.disable_mbean_registration=true"
+)
+
 
 def find_java(environ: Mapping[str, str] = os.environ) -> Path:
     """Return the ``java`` executable.
