@@ -80,10 +80,12 @@ class Services:
     def wait_for_workers(self, progress: RebuildProgress) -> None:
         """Return when a rebuild has caught up."""
         stall, absent_until = _Stall(), time.monotonic() + (START_SECONDS if self._had_workers else 0.0)
+        # The checkpoints of outdated workers remain until their successors have started and written their own.
+        outdated, patience_seconds = _Stall(), START_SECONDS + self._settings.worker.checkpoint_seconds
         while (backlog := self._poll(progress, stall)) is not None:
             if self._has_workers():
                 absent_until = time.monotonic() + START_SECONDS
-                if backlog.is_outdated:
+                if backlog.is_outdated and outdated.seconds(backlog.operator, backlog.done) > patience_seconds:
                     raise UnfinishedError(
                         f"workers with other declarations leave {backlog.name} out",
                         hint=f"start all workers and sinks with the current declarations; {_AGAIN}",
@@ -93,6 +95,8 @@ class Services:
                 if not self._has_workers():
                     return
             activity = f"{backlog.repairs:,} repairs to go" if backlog.done == backlog.total else "records"
+            if backlog.is_outdated:
+                activity = "waiting for workers with the current declarations"
             self._report(ProgressStep("rebuild", f"{backlog.name}: {activity}", backlog.done, backlog.total))
             time.sleep(POLL_SECONDS)
         self._report(ProgressStep("rebuild", "ready: the workers have caught up"))

@@ -1,0 +1,52 @@
+"""`fluvial apply` tells outdated workers from the checkpoints that they have left behind."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from fluvial.change import UnfinishedError
+from fluvial.change.progress import Backlog
+from fluvial.declare.graph import Catalog
+from fluvial.run import waiting
+from fluvial.settings import Settings
+
+LEFT_OUT = Backlog("hours", "hours", done=0, total=40, is_outdated=True)
+
+
+class VirtualTime:
+    def __init__(self):
+        self.seconds = 0.0
+
+    def monotonic(self):
+        return self.seconds
+
+    def sleep(self, seconds):
+        self.seconds += seconds
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    monkeypatch.setattr(waiting, "time", VirtualTime())
+    monkeypatch.setattr(waiting, "admin_client", lambda *_: None)
+    monkeypatch.setattr(waiting, "group_members", lambda *_: {"member": "host"})
+    return waiting.time
+
+
+def wait_for_workers(poll):
+    steps = []
+    waiting.Services(Settings(), Catalog([]), steps.append).wait_for_workers(SimpleNamespace(poll=poll))
+    return steps
+
+
+def test_new_workers_get_time_to_replace_the_checkpoints_of_outdated_ones(clock):
+    steps = wait_for_workers(lambda: LEFT_OUT if clock.seconds < 30 else None)
+
+    assert "waiting for workers with the current declarations" in str(steps[0])
+    assert "the workers have caught up" in str(steps[-1])
+
+
+def test_workers_that_stay_outdated_are_reported(clock):
+    with pytest.raises(UnfinishedError, match="workers with other declarations leave hours out"):
+        wait_for_workers(lambda: LEFT_OUT)
+
+    assert clock.seconds <= 60
