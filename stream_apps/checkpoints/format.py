@@ -53,6 +53,11 @@ class StoredArray:
     shuffled: bool
     blocks: tuple[StoredBlock, ...]
 
+    @property
+    def bytes(self) -> int:
+        """The memory that it takes."""
+        return prod(self.shape) * _DTYPES.get(self.dtype, 0)
+
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
@@ -81,7 +86,7 @@ class Manifest:
 
     def array_bytes(self) -> int:
         """Return the memory that its arrays take."""
-        return sum(prod(a.shape) * _DTYPES.get(a.dtype, 0) for arrays in self.arrays.values() for a in arrays.values())
+        return sum(stored.bytes for arrays in self.arrays.values() for stored in arrays.values())
 
     def chunks(self) -> set[int]:
         """Return the numbers of all chunks that it needs."""

@@ -19,7 +19,7 @@ from support.all_tables import EXAMPLES, STATEMENTS, expected_tables
 from support.programs import FLUVIAL
 from support.trials import shop
 from support.trials.convergence import ConvergenceTrial, Size
-from support.trials.levels import Levels
+from support.trials.levels import Levels, megabytes_by_part
 from support.trials.report import ENDURANCE_ROW
 from support.trials.trial import PEAK_MB, SESSION_SECONDS
 
@@ -117,8 +117,8 @@ class EnduranceTrial(ConvergenceTrial):
     def _sample_state(self) -> None:
         """Between faults, because it waits for the brokers."""
         with contextlib.suppress(FluvialError):
-            size = sum(manifest.array_bytes() for manifest in self._checkpoints.poll().values())
-            self._levels.add(self._share, "checkpoints", "MB of state", size / 2**20)
+            for part, megabytes in megabytes_by_part(self._checkpoints.poll().values()).items():
+                self._levels.add(self._share, part, "MB of state", megabytes)
 
     def _inject_faults_until(self, share: float) -> None:
         while self._share < share:
@@ -176,4 +176,4 @@ class EnduranceTrial(ConvergenceTrial):
     def _check_levels(self) -> None:
         levels = list(self._levels.compare())
         self.outcome.seen["levels"] = [str(level) for level in levels]
-        self.outcome.violations += [f"I7: still growing: {level}" for level in levels if not level.has_levelled_off]
+        self.outcome.violations += [f"I7: still growing: {level}" for level in levels if not level.is_expected]

@@ -1,17 +1,23 @@
 """Whether memory, file descriptors and state of a long run have levelled off."""
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from statistics import median
+
+from fluvial.stream_apps.checkpoints.format import Manifest
 
 # Shares of the run whose medians are compared. Before the first, the services restart for a change, and their caches fill.
 PERIODS = (0.5, 0.7), (0.8, 1.0)
 # Windows of an hour fill and close, so those of the state are an hour apart in a run of two hours.
 PERIODS_OF_STATE = (0.35, 0.5), (0.85, 1.0)
 TOLERATED_GROWTH = 0.1
-# By unit: growth that is no sign of a leak, however small the level is. The windows of days are still filling.
+# By unit: growth that is no sign of a leak, however small the level is.
 TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0, "MB of state": 2.0}
+# Parts of the state that take longer than the run to reach their limits. They may grow, so the report shows them apart.
+TIME_INDEXES, IDENTITIES_OF_DAYS = "time indexes (still filling)", "identities in windows of a day (still filling)"
+OTHER_STATE = "other state"
+PIPELINES_OF_DAYS = "site_day", "store_day"
 
 
 @dataclass(frozen=True)
@@ -24,11 +30,31 @@ class Level:
     later: float
 
     @property
+    def is_expected(self) -> bool:
+        return self.has_levelled_off or self.subject in (TIME_INDEXES, IDENTITIES_OF_DAYS)
+
+    @property
     def has_levelled_off(self) -> bool:
         return self.later - self.earlier <= max(TOLERATED_GROWTH * self.earlier, TOLERATED_AMOUNTS[self.unit])
 
     def __str__(self) -> str:
         return f"{self.subject}: {self.earlier:.1f} → {self.later:.1f} {self.unit}"
+
+
+def megabytes_by_part(manifests: Iterable[Manifest]) -> dict[str, float]:
+    """Return the size of the state in checkpoints."""
+    sizes = dict.fromkeys((TIME_INDEXES, IDENTITIES_OF_DAYS, OTHER_STATE), 0.0)
+    for manifest in manifests:
+        for component, arrays in manifest.arrays.items():
+            for name, stored in arrays.items():
+                sizes[part_of_state(component, name)] += stored.bytes / 2**20
+    return sizes
+
+
+def part_of_state(component: str, array: str) -> str:
+    if array == "repairs.index.slices":
+        return TIME_INDEXES
+    return IDENTITIES_OF_DAYS if array == "windows.identities" and component in PIPELINES_OF_DAYS else OTHER_STATE
 
 
 class Levels:
