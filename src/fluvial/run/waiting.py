@@ -54,6 +54,8 @@ class Services:
         self._admin = admin_client(settings.kafka, {"log_level": 4})
         self._had_workers = self._has_workers()
         self._had_sinks = bool(group_members(self._admin, settings.sink.group))
+        # Checkpoints from before this run may be those of outdated workers whose successors have not written any yet.
+        self._outdated_patience_seconds = START_SECONDS + settings.worker.checkpoint_seconds
 
     def members(self) -> dict[str, str]:
         """Return a description of each running service, by its id in its group. A restart changes the id."""
@@ -74,18 +76,18 @@ class Services:
                 )
             self._report(ProgressStep("services", "waiting until they leave the changed pipelines out"))
             time.sleep(POLL_SECONDS)
+        self._outdated_patience_seconds = 0.0  # only checkpoints of the new revision count
         if members:
             self._report(ProgressStep("services", "ready: they start again with the other pipelines"))
 
     def wait_for_workers(self, progress: RebuildProgress) -> None:
         """Return when a rebuild has caught up."""
         stall, absent_until = _Stall(), time.monotonic() + (START_SECONDS if self._had_workers else 0.0)
-        # The checkpoints of outdated workers remain until their successors have started and written their own.
-        outdated, patience_seconds = _Stall(), START_SECONDS + self._settings.worker.checkpoint_seconds
+        outdated, patience_seconds = _Stall(), self._outdated_patience_seconds
         while (backlog := self._poll(progress, stall)) is not None:
             if self._has_workers():
                 absent_until = time.monotonic() + START_SECONDS
-                if backlog.is_outdated and outdated.seconds(backlog.operator, backlog.done) > patience_seconds:
+                if backlog.is_outdated and outdated.seconds(backlog.operator, backlog.done) >= patience_seconds:
                     raise UnfinishedError(
                         f"workers with other declarations leave {backlog.name} out",
                         hint=f"start all workers and sinks with the current declarations; {_AGAIN}",

@@ -32,9 +32,12 @@ def clock(monkeypatch):
     return waiting.time
 
 
-def wait_for_workers(poll):
+def wait_for_workers(poll, *, restarts_them=False):
     steps = []
-    waiting.Services(Settings(), Catalog([]), steps.append).wait_for_workers(SimpleNamespace(poll=poll))
+    services = waiting.Services(Settings(), Catalog([]), steps.append)
+    if restarts_them:
+        services.wait_until_gone({"former member": "workers on host"})
+    services.wait_for_workers(SimpleNamespace(poll=poll))
     return steps
 
 
@@ -45,8 +48,9 @@ def test_new_workers_get_time_to_replace_the_checkpoints_of_outdated_ones(clock)
     assert "the workers have caught up" in str(steps[-1])
 
 
-def test_workers_that_stay_outdated_are_reported(clock):
+@pytest.mark.parametrize(("restarts_them", "most_seconds"), [(False, 60), (True, 0)])
+def test_workers_that_stay_outdated_are_reported(clock, restarts_them, most_seconds):
     with pytest.raises(UnfinishedError, match="workers with other declarations leave hours out"):
-        wait_for_workers(lambda: LEFT_OUT)
+        wait_for_workers(lambda: LEFT_OUT, restarts_them=restarts_them)
 
-    assert clock.seconds <= 60
+    assert clock.seconds <= most_seconds
