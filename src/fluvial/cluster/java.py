@@ -9,6 +9,7 @@ import hashlib
 import os
 import shutil
 import subprocess
+import sys
 import uuid
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -25,8 +26,9 @@ ARCHIVING_SECONDS = 300
 
 # Every Java process takes further options from this environment variable.
 JAVA_OPTIONS = "JDK_JAVA_OPTIONS"
-# For servers that live for minutes: optimising their code costs more than it saves. Huge pages save page faults.
-QUICK_START = "-XX:TieredStopAtLevel=1 -XX:+UseTransparentHugePages"
+# For servers that live for minutes: optimising their code costs more than it saves. Huge pages save page faults, but only
+# Java for Linux knows that option.
+QUICK_START = "-XX:TieredStopAtLevel=1" + (" -XX:+UseTransparentHugePages" if sys.platform == "linux" else "")
 # For servers whose data need not survive a crash. Flushes and JMX metrics take most of the time of creating and dropping a table.
 DISPOSABLE_DATA = (
     f"{QUICK_START} -Dcassandra.test.flush_local_schema_changes=false -Dcassandra.unsafesystem=true"
