@@ -16,6 +16,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
+import psutil
 import pytest
 
 from fluvial.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
@@ -137,6 +138,16 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     for depth in ("popen-gw*/*", "popen-gw*/*/*"):
         for state in folder.glob(f"{depth}/{CLUSTER_FILE}"):
             LocalCluster(state.parent).wipe()
+
+
+def measure_shared_servers() -> dict[str, float]:
+    """Return the CPU seconds of each running server that parallel processes share."""
+    from fluvial.cluster import LocalCluster
+
+    if SHARED not in os.environ:
+        return {}
+    running = [server for server in LocalCluster(Path(os.environ[SHARED])).status() if server.running]
+    return {server.name: sum(psutil.Process(server.pid).cpu_times()[:2]) for server in running}
 
 
 @pytest.fixture(scope="session")
