@@ -27,7 +27,8 @@ OUTCOMES = ("records", "ticks", "aggregated", "duplicates", "late", "dead_letter
 UNCHECKED_OUTCOMES = {
     "not settled": "not settled: newer than the workers' checkpoints, or not yet in Cassandra",
     "preview of a session": "early rows of sessions",
-    "preview of a rollup": "early rows of rollups, which include open windows of their sources",
+    "preview of a rollup": "of open rollups that have an ordered aggregate, or whose input the log no longer has",
+    "awaiting a repair": "that are not final yet, because they wait for a repair: repeat the audit afterwards",
     "replayed": "written by a replay, which is not recomputed",
     "repaired": "written by a repair, from events that the log no longer has or names",
     "deleted by a repair": "deleted by a repair, because they no longer follow from the events",
@@ -167,6 +168,7 @@ def _audit_as_json(audit: "Audit") -> str:
             "by_itself": t.view.alone,
             "keys": t.keys,
             "fates": t.outcomes,
+            "not_compared": _count_unchecked(t),
             "generations": t.generations,
             "cells": t.cells,
             "problems": t.problems,
@@ -219,11 +221,15 @@ def _row_table(tables: "Iterable[AuditedRows]") -> str:
     rows = []
     for t in tables:
         counts = [t.outcomes.get(outcome, 0) for outcome in ("equal", "different", "missing", "not expected")]
-        apart = sum(t.outcomes.get(outcome, 0) for outcome in UNCHECKED_OUTCOMES)  # type: ignore[call-overload]
+        apart = _count_unchecked(t)
         keys = "all" if t.keys is None else f"{t.keys:,}"
         verdict = "WRONG" if t.problems else "equal" if counts[0] else "nothing to compare"
         rows.append([t.pipeline, t.view.name, keys, *(f"{n:,}" for n in (*counts, apart)), verdict])
     return columns(titles, rows)
+
+
+def _count_unchecked(table: "AuditedRows") -> int:
+    return sum(rows for outcome, rows in table.outcomes.items() if outcome in UNCHECKED_OUTCOMES)
 
 
 def _ledger_problems(audit: "Audit") -> Iterator[str]:
@@ -290,6 +296,8 @@ def _verdict(audit: "Audit") -> str:
         read = sum({(line.topic, line.partition): line.log.present for line in audit.lines}.values())
         cells = sum(t.cells for t in audit.tables)
         compared = f"; {cells:,} cells compared, all equal" if audit.tables else ""
+        if unchecked := sum(map(_count_unchecked, audit.tables)):
+            compared += f"; {unchecked:,} rows not compared"
         return f"No problems found: {read:,} records in the log, each with one outcome{compared}."
     ledgers = sum(len(line.problems) for line in audit.lines) + sum(map(len, audit.recomputed.values()))
     rows = sum(t.problems for t in audit.tables)

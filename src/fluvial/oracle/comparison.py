@@ -25,7 +25,7 @@ Kind = Literal["cell", "write timestamp", "expiry", "missing", "not expected", "
 Outcome = Literal[
     "equal", "different", "missing", "not expected", "not settled", "preview of a session", "replayed",
     "of an older generation", "older than the log", "expired", "dead-lettered by the sink", "erased", "repaired",
-    "deleted by a repair", "preview of a rollup",
+    "deleted by a repair", "preview of a rollup", "awaiting a repair",
 ]  # fmt: skip
 
 
@@ -139,15 +139,15 @@ class TableComparison:
             self.generations[generation] += 1
             self._compare_combined(identity, found, combining)
         elif self._has_previews(found):
-            self._count("preview of a rollup")
+            self._compare_open_rollup(identity, found)
+        elif self._awaits_repair(identity, found):
+            self._check_awaiting_repair(identity, found)
         elif self._accept_as_repaired(identity, found):
             pass
         elif generation is not None and generation > now.generation:
             self.generations[generation] += 1
             self._compare_replayed(identity, found)
-        elif identity in now.unsettled or (
-            identity in self._finals and not row["final"] and partition in now.in_repair
-        ):
+        elif identity in now.unsettled:
             self._count("not settled")
         elif self._before_the_log(partition, identity):
             self._count("older than the log")
@@ -220,6 +220,56 @@ class TableComparison:
         row, part = found.columns, self._parts.get(found.columns["source_partition"])
         return part is not None and part.has_previews and row["final"] is False and row["window_end"] > part.C
 
+    def _compare_open_rollup(self, identity: Identity, found: FoundRow) -> None:
+        if self._is_unsettled(identity, found):
+            self._count("not settled")
+        elif self._can_recompute_early_row(identity, found):
+            self._compare_early(identity, found, if_equal="equal")
+        else:
+            self._count("preview of a rollup")
+
+    def _awaits_repair(self, identity: Identity, found: FoundRow) -> bool:
+        """Return whether a row is an early one of a closed window, whose final row a due repair may still publish (R94)."""
+        row = found.columns
+        return identity in self._finals and row["final"] is False and row["source_partition"] in self._now.in_repair
+
+    def _check_awaiting_repair(self, identity: Identity, found: FoundRow) -> None:
+        """Report a wrong early row. A right one does not count as equal, because the table lacks the final one."""
+        if self._is_unsettled(identity, found):
+            self._count("not settled")
+        elif self._can_recompute_early_row(identity, found) and not self._finals[identity][0].has_previews:
+            self._compare_early(identity, found, if_equal="awaiting a repair")
+        else:
+            self._count("awaiting a repair")
+
+    def _is_unsettled(self, identity: Identity, found: FoundRow) -> bool:
+        covered = self._now.covered.get(found.columns["source_partition"], 0)
+        return identity in self._now.unsettled or (found.columns["source_offset"] or 0) >= covered
+
+    def _can_recompute_early_row(self, identity: Identity, found: FoundRow) -> bool:
+        row = found.columns
+        part = self._parts.get(row["source_partition"])
+        if part is None or part.repaired is None or not part.repaired.knows(identity[0]):
+            return False
+        if isinstance(self.pipeline.window, Session) or self.pipeline.named_aggregates.ordered():
+            return False
+        is_current = (row["generation"] or 0) >= self._now.generation
+        return is_current and identity[0] not in self._now.erased and not self._before_the_log(part.partition, identity)
+
+    def _compare_early(self, identity: Identity, found: FoundRow, *, if_equal: Outcome) -> None:
+        """Compare an early row with the events, corrections and previews up to its own offset."""
+        row = found.columns
+        repaired = self._parts[row["source_partition"]].repaired
+        assert repaired is not None
+        origin = {name: row[name] or 0 for name in ("generation", "source_offset")}
+        candidates = list(repaired.early_rows(*identity, offset=origin["source_offset"]))
+        if not candidates:
+            self._count("not expected")
+            self._differ(identity, "not expected", None, row["source_offset"], None)
+            return
+        expected = next((candidate for candidate in candidates if _has_cells(row, candidate)), candidates[0])
+        self._compare(identity, found, expected | origin, if_equal)
+
     def _compare_open(self, identity: Identity, found: FoundRow, part: Recompute, window: OpenWindow) -> None:
         offset = found.columns["source_offset"]
         # At the end of a bounded run, an open window can have a newer row than its last early one (R31), never an older one.
@@ -259,8 +309,7 @@ class TableComparison:
             return True
         if (expected := part.repaired.row(*identity, before=offset)) is None:
             return False
-        is_equal = all(bits(value) == bits(row.get(name)) for name, value in expected.items())
-        if not is_equal and (closed_at is None or generation > now.generation):
+        if not _has_cells(row, expected) and (closed_at is None or generation > now.generation):
             return False  # an early row, or that of a replay
         self._compare(identity, found, expected | {"generation": generation, "source_offset": offset})
         return True
@@ -319,7 +368,7 @@ class TableComparison:
         else:
             self._compare(identity, found, wanted | {"generation": row["generation"]})
 
-    def _compare(self, identity: Identity, found: FoundRow, wanted: Row) -> None:
+    def _compare(self, identity: Identity, found: FoundRow, wanted: Row, if_equal: Outcome = "equal") -> None:
         differences: list[tuple[Kind, str | None, Any, Any]] = []
         for name, value in wanted.items():
             if name not in found.columns:
@@ -334,7 +383,7 @@ class TableComparison:
             differences.extend(("write timestamp", name, at, stamp) for name, at in stamps.items() if at != stamp)
         differences += self._expiry(found, wanted)
         self.cells += len(wanted)
-        self._count("different" if differences else "equal")
+        self._count("different" if differences else if_equal)
         for difference in differences:
             self._differ(identity, *difference)
 
@@ -379,6 +428,10 @@ class TableComparison:
             key = tuple(zip(self.pipeline.key, identity[0], strict=True))
             table = self.pipeline.table.name
             self.differences.append(RowDifference(table, key, identity[1], kind, column, found, wanted))
+
+
+def _has_cells(row: Mapping[str, Any], expected: Row) -> bool:
+    return all(bits(value) == bits(row.get(name)) for name, value in expected.items())
 
 
 def bits(value: Any) -> Any:

@@ -87,10 +87,19 @@ class Recompute(Oracle):
             self.repaired.add_event(values, self._record)
         return super().known_key(values, record_key)
 
+    def handle(self, record: Record) -> None:
+        """Process the next record."""
+        super().handle(record)
+        if self.has_previews and self.repaired is not None:
+            self.repaired.note_partition_time(record.offset, self.P)
+
     def _event(self, record: Record) -> None:
         self._record = record
         if is_preview(record):
             self.has_previews = True
+            values = tuple((record.event or {})[name] for name in self.pipeline.key)
+            if self.repaired is not None and self._wants(values):
+                self.repaired.add_preview(values, record, closed_through=self.C)
         elif self.repaired is not None and record.event and record.event.get("upstream_version") is not None:
             self.repaired.add_correction(record)
         super()._event(record)

@@ -88,4 +88,5 @@ def test_rows_not_compared_and_forwarded_reads_are_explained() -> None:
     text = _audit_as_text(Audit((ledger_line(),), (rows(node, **{"not settled": 4}),)), by_partition=False)
     assert "minutes (127.0.0.2): 4 rows not settled: newer than the workers' checkpoints" in text
     assert "nothing to compare" in text
+    assert text.endswith("; 4 rows not compared.")
     assert "enable_nodelocal_queries" in text

@@ -169,7 +169,10 @@ def test_undecidable_rows_are_counted_separately() -> None:
     assert compared(log, [], unsettled={at}).outcomes == {"not settled": 1}
     assert compared(log, [found(row, count=9)], unsettled={at}).outcomes == {"not settled": 1}
     early = found(row | {"final": False, "source_offset": 0})
-    assert compared(log, [early], in_repair={0}).outcomes == {"not settled": 1}
+    assert compared(log, [early], in_repair={0}).outcomes == {"awaiting a repair": 1}
+    with_events = recompute(log, has_repairs=True)
+    assert compared(log, [early], with_events, in_repair={0}).outcomes == {"awaiting a repair": 1}
+    assert compared(log, [found(early.columns, count=9)], with_events, in_repair={0}).outcomes == {"different": 1}
     assert compared(log, [early]).outcomes == {"different": 1}
     assert compared(log, [], rejected={at}).outcomes == {"dead-lettered by the sink": 1}
     assert compared(log, [], whole_from={0: 5}).outcomes == {"older than the log": 1}
