@@ -104,6 +104,9 @@ class TimeIndex:
                 self._newest[-1] = begin, new[1], first, last
                 return
         self._newest += entries
+        self._limit_entries()
+
+    def _limit_entries(self) -> None:
         if len(self._slices) + len(self._newest) > MOST_ENTRIES:
             self._slices = _merge_old(self.slices, self.end)
 
@@ -119,6 +122,7 @@ class TimeIndex:
         self.unread_from = min(self.unread_from, earlier.unread_from)
         later = self.slices[self.slices["end"] > earlier.end]
         self._slices = np.concatenate([earlier.slices, later])
+        self._limit_entries()
         self.blanks = np.concatenate([earlier.blanks, self.blanks[self.blanks["end"] > earlier.end]])
 
     def state(self, buffer: SnapshotBuffer) -> State:

@@ -15,11 +15,11 @@ from fluvial.cluster import LocalCluster
 from fluvial.errors import FluvialError
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.transport.admin import partition_counts
-from support.all_tables import EXAMPLES, STATEMENTS, expected_tables
+from support.all_tables import EXAMPLES, STATEMENTS, Event, expected_tables
 from support.programs import FLUVIAL
 from support.trials import shop
 from support.trials.convergence import ConvergenceTrial, Size
-from support.trials.levels import Levels, megabytes_by_part
+from support.trials.levels import Levels, list_arrays
 from support.trials.report import ENDURANCE_ROW
 from support.trials.trial import PEAK_MB, SESSION_SECONDS
 
@@ -52,6 +52,7 @@ class EnduranceTrial(ConvergenceTrial):
         self._checkpoints: CheckpointFollower
         self._loaded_since: float | None = None
         self._sampled_at = 0.0
+        self._events_of_days: dict[str, list[Event]] = {}
 
     def run_phases(self, stack: ExitStack) -> None:
         """Inject faults for the whole time. Then all tables must equal SQL, and nothing may still have been growing."""
@@ -66,6 +67,7 @@ class EnduranceTrial(ConvergenceTrial):
         stack.callback(orders.stopped.set)
         orders.start()
         producer = self._start_producer(stack)
+        self._events_of_days = {"site_day": producer.sent["iot.readings"], "store_day": orders.sent[shop.ORDERS]}
         # An open session keeps all its events, so the state of endless ones could not level off.
         producer.authors_take_turns = True
         producer.unreliable_share, self._loaded_since = UNRELIABLE_SHARE, time.monotonic()
@@ -117,8 +119,13 @@ class EnduranceTrial(ConvergenceTrial):
     def _sample_state(self) -> None:
         """Between faults, because it waits for the brokers."""
         with contextlib.suppress(FluvialError):
-            for part, megabytes in megabytes_by_part(self._checkpoints.poll().values()).items():
-                self._levels.add(self._share, part, "MB of state", megabytes)
+            arrays = list_arrays(self._checkpoints.poll().values())
+            now_ms = int(time.time() * 1000)
+            ages_ms = {
+                pipeline: [now_ms - event["event_time"] for event in events]
+                for pipeline, events in self._events_of_days.items()
+            }
+            self._levels.add_state(self._share, arrays, ages_ms)
 
     def _inject_faults_until(self, share: float) -> None:
         while self._share < share:
@@ -174,6 +181,5 @@ class EnduranceTrial(ConvergenceTrial):
         return status == 0
 
     def _check_levels(self) -> None:
-        levels = list(self._levels.compare())
-        self.outcome.seen["levels"] = [str(level) for level in levels]
-        self.outcome.violations += [f"I7: still growing: {level}" for level in levels if not level.is_expected]
+        self.outcome.seen["levels"] = self._levels.describe()
+        self.outcome.violations += [f"I7: {violation}" for violation in self._levels.find_violations()]

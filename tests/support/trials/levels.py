@@ -1,10 +1,12 @@
 """Whether memory, file descriptors and state of a long run have levelled off."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
+from typing import NamedTuple
 
+from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.stream_apps.checkpoints.format import Manifest
 
 # Shares of the run whose medians are compared. Before the first, the services restart for a change, and their caches fill.
@@ -14,10 +16,14 @@ PERIODS_OF_STATE = (0.35, 0.5), (0.85, 1.0)
 TOLERATED_GROWTH = 0.1
 # By unit: growth that is no sign of a leak, however small the level is.
 TOLERATED_AMOUNTS = {"MB of memory": 10.0, "file descriptors": 10.0, "MB of state": 2.0}
-# Parts of the state that take longer than the run to reach their limits. They may grow, so the report shows them apart.
-TIME_INDEXES, IDENTITIES_OF_DAYS = "time indexes (still filling)", "identities in windows of a day (still filling)"
+# Two parts of the state take longer than the run to level off. They must stay under the ceilings of docs/sizing.md instead.
+TIME_INDEXES = "time indexes"
+IDENTITIES_OF_DAYS = "identities in windows of a day"
 OTHER_STATE = "other state"
-PIPELINES_OF_DAYS = "site_day", "store_day"
+TIME_INDEX_BYTES = 256 << 10
+IDENTITY_BYTES = 50
+# By pipeline, for how long it may keep an identity: three times `identity_ms`, or the longest day; and its lateness.
+IDENTITY_LIFETIMES_MS = {"site_day": 3 * (HOUR_MS + MINUTE_MS), "store_day": 25 * HOUR_MS + MINUTE_MS}
 
 
 @dataclass(frozen=True)
@@ -30,10 +36,6 @@ class Level:
     later: float
 
     @property
-    def is_expected(self) -> bool:
-        return self.has_levelled_off or self.subject in (TIME_INDEXES, IDENTITIES_OF_DAYS)
-
-    @property
     def has_levelled_off(self) -> bool:
         return self.later - self.earlier <= max(TOLERATED_GROWTH * self.earlier, TOLERATED_AMOUNTS[self.unit])
 
@@ -41,20 +43,27 @@ class Level:
         return f"{self.subject}: {self.earlier:.1f} → {self.later:.1f} {self.unit}"
 
 
-def megabytes_by_part(manifests: Iterable[Manifest]) -> dict[str, float]:
-    """Return the size of the state in checkpoints."""
-    sizes = dict.fromkeys((TIME_INDEXES, IDENTITIES_OF_DAYS, OTHER_STATE), 0.0)
-    for manifest in manifests:
-        for component, arrays in manifest.arrays.items():
-            for name, stored in arrays.items():
-                sizes[part_of_state(component, name)] += stored.bytes / 2**20
-    return sizes
+class StateArray(NamedTuple):
+    """An array in the checkpoint of one partition."""
+
+    component: str
+    name: str
+    bytes: int
+
+
+def list_arrays(manifests: Iterable[Manifest]) -> list[StateArray]:
+    return [
+        StateArray(component, name, stored.bytes)
+        for manifest in manifests
+        for component, arrays in manifest.arrays.items()
+        for name, stored in arrays.items()
+    ]
 
 
 def part_of_state(component: str, array: str) -> str:
     if array == "repairs.index.slices":
         return TIME_INDEXES
-    return IDENTITIES_OF_DAYS if array == "windows.identities" and component in PIPELINES_OF_DAYS else OTHER_STATE
+    return IDENTITIES_OF_DAYS if array == "windows.identities" and component in IDENTITY_LIFETIMES_MS else OTHER_STATE
 
 
 class Levels:
@@ -62,9 +71,39 @@ class Levels:
 
     def __init__(self) -> None:
         self._samples: dict[tuple[str, str], list[tuple[float, float]]] = defaultdict(list)
+        #: The greatest share of its ceiling that each part of the state has taken, if it has one.
+        self.shares_of_ceilings: dict[str, float] = defaultdict(float)
 
     def add(self, share: float, subject: str, unit: str, amount: float) -> None:
         self._samples[subject, unit].append((share, amount))
+
+    def add_state(self, share: float, arrays: Sequence[StateArray], event_ages_ms: Mapping[str, Sequence[int]]) -> None:
+        """Add a sample of all checkpoints. ``event_ages_ms`` has, by pipeline of days, the age of each event so far."""
+        by_part = defaultdict(list)
+        for array in arrays:
+            by_part[part_of_state(array.component, array.name)].append(array)
+        self.add(share, OTHER_STATE, "MB of state", sum(array.bytes for array in by_part[OTHER_STATE]) / 2**20)
+        for index in by_part[TIME_INDEXES]:
+            self._note_share("largest time index", index.bytes / TIME_INDEX_BYTES)
+        for pipeline, ages_ms in event_ages_ms.items():
+            events = sum(age_ms <= IDENTITY_LIFETIMES_MS[pipeline] for age_ms in ages_ms)
+            stored = sum(array.bytes for array in by_part[IDENTITIES_OF_DAYS] if array.component == pipeline)
+            self._note_share(f"identities of {pipeline}", stored / (IDENTITY_BYTES * max(events, 1)))
+
+    def _note_share(self, subject: str, share: float) -> None:
+        self.shares_of_ceilings[subject] = max(self.shares_of_ceilings[subject], share)
+
+    def describe(self) -> list[str]:
+        """Return a line for each quantity."""
+        ceilings = [f"{subject}: {share:.0%} of its ceiling" for subject, share in self.shares_of_ceilings.items()]
+        return [*map(str, self.compare()), *ceilings]
+
+    def find_violations(self) -> Iterator[str]:
+        """Yield what was still growing, or has exceeded its ceiling."""
+        yield from (f"still growing: {level}" for level in self.compare() if not level.has_levelled_off)
+        for subject, share in self.shares_of_ceilings.items():
+            if share > 1:
+                yield f"{subject}: {share:.0%} of its ceiling"
 
     def compare(self) -> Iterator[Level]:
         """Yield the level of each quantity. All must have samples in both periods."""
