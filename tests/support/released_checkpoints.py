@@ -31,7 +31,7 @@ PIPELINES = {
         table=Table("rekeyed", ("device",)), upstream=(UPSTREAM,), **COMMON,
     ),
 }  # fmt: skip
-# Only the checkpoint of 2a48da6 has these.
+# Checkpoints before 2a48da6 lack these.
 PIPELINES["session_distinct"] = replace(
     PIPELINES["session"], aggregates=("first", "last", "stddev", "distinct"), distinct="item", time="partition"
 )
