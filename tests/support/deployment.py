@@ -230,10 +230,7 @@ def isolated_pipeline(kafka: KafkaSettings, folder: Path) -> Iterator[Deployment
 
 @contextmanager
 def deployment(cluster: Settings, folder: Path, replicas: int = 1) -> Iterator[Deployment]:
-    """Deploy two pipelines, minutes and sessions, on a topic of two partitions and with their own keyspace.
-
-    Late events are not repaired, so that the tables have the oracle's live rows.
-    """
+    """Deploy two pipelines, minutes and sessions, on a topic of two partitions and with their own keyspace."""
     name = unique_keyspace("audit")
     minute = _minute_of(name)
     sessions = replace(
@@ -241,7 +238,6 @@ def deployment(cluster: Settings, folder: Path, replicas: int = 1) -> Iterator[D
         identity=("sequence",), early_ms=0, table=Table(f"{name}_sessions", ("sensor_id",), bucket="month"),
     )  # fmt: skip
     worker, catalog = declare([minute, sessions], folder)
-    worker, catalog = worker | {"repair": False}, Catalog(catalog.declarations, late="drop")
     with fake_registry() as registry:
         settings = configured(
             cluster, kafka={"partitions": 2}, registry={"url": registry.url},

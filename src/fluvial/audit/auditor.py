@@ -38,7 +38,7 @@ from fluvial.oracle.recompute import WindowStarts
 from fluvial.oracle.split_windows import CombiningReplay, WindowPart
 from fluvial.progress import ProgressMeter, ProgressStep, ReportProgress
 from fluvial.records import EVERY_PARTITION
-from fluvial.replay.records import ReplayError, ReplayRecord, ReplayRecords
+from fluvial.replay.records import MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.settings import CassandraSettings, Settings
 from fluvial.stream_apps.placement import key_fields
 from fluvial.timestamps import datetime_from_ms, ms_from_datetime
@@ -510,7 +510,7 @@ class Auditor:
         """Return the replays whose rows replace the worker's."""
         try:
             records = ReplayRecords(session, self._settings.cassandra.keyspace).of(pipeline.name)
-        except ReplayError:
+        except MissingReplaysError:
             return []  # without the table there were no replays
         return [r for r in records if r.generation > self._deployment.generation(pipeline.name)]
 

@@ -53,7 +53,11 @@ def erase(
         typer.echo(f"Nothing is stored under {name} {value} that can be erased.", err=True)
     typer.echo("\nThe id may remain in these places, from which single records cannot be deleted:")
     typer.echo(columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in erasure.remaining()]))
-    if dry_run or not found:
+    if dry_run:
+        return
+    if not found:
+        if erasure.may_be_unfinished:
+            erasure.erase()  # only hides the rows that records of a confirmed erasure may still lead to
         return
     if not yes:
         typer.confirm("Delete all of this? It cannot be restored.", abort=True, err=True)

@@ -108,7 +108,6 @@ class Erasure:
         """
         self._existing_topics = existing_topics(self._settings.kafka)
         self._erased_before = read_erased(self._settings.kafka)
-        self._deployment = read_deployment(self._settings)
         with self._matchers() as matchers:
             places = [
                 *self._find_in_kafka(matchers, report),
@@ -130,12 +129,19 @@ class Erasure:
             for place, topic in self._archived:
                 report(ProgressStep("archive", f"{topic} in {place}"))
                 erase_archived(place, topic, matchers[topic].in_archived)
-        windows = self._delete_rows(report)
         for topic, keys in self._version_keys.items():
             write_records(kafka, topic, dict.fromkeys(keys))
-        # At last: if one of the other steps fails, the next run must find these records again.
+        # Replays and rebuilds take a generation, and then read this list. An erasure writes the list, and then reads their
+        # generations. So each of them either ignores the records, or writes below the tombstones.
         offsets = {place: np.sort(np.concatenate(parts)) for place, parts in self._offsets.items()}
-        store_erased(kafka, offsets, self._settings.worker.generation, windows)
+        store_erased(kafka, offsets, self._settings.worker.generation)
+        self._deployment = read_deployment(self._settings)
+        store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
+
+    @property
+    def may_be_unfinished(self) -> bool:
+        """Whether Kafka has records of the id. Even if all are listed as erased, that run may have ended before the tables."""
+        return bool(self._topics_with_id)
 
     def remaining(self) -> list[Remaining]:
         """Return where the id remains after `erase`, according to `find`.
@@ -198,6 +204,8 @@ class Erasure:
         records = select_records(records, np.flatnonzero(matcher.in_records(records)))
         if len(records):
             self._topics_with_id.add(records.topic)
+            if not matcher.topic.lookup_field and matcher.topic.wraps is None and not matcher.topic.is_alerts:
+                self._add_windows(matcher, records)
         records = without_erased(records, self._erased_before)
         if len(records):
             self._offsets[records.topic, records.partition].append(records.offset)
@@ -205,8 +213,6 @@ class Erasure:
                 self._version_keys[records.topic] += [
                     (key or b"").decode(errors="replace") for key in records.key.tolist()
                 ]
-            elif matcher.topic.wraps is None and not matcher.topic.is_alerts:
-                self._add_windows(matcher, records)
         return len(records)
 
     def _add_windows(self, matcher: RecordMatcher, records: RecordColumns) -> None:
@@ -269,7 +275,6 @@ class Erasure:
                     raise no_answer(table.name, e) from None
                 if rows is not None:
                     rows.keys |= self._expected.keys[table.name]
-                    rows.expect(self._expected.offsets[table.name], self._generation_of(table.name))
                     self._tables.append(rows)
         yield from (Found(rows.table.name, "rows", rows.count) for rows in self._tables)
         yield Found(CATALOGUE, "series", sum(len(rows.series) for rows in self._tables))
@@ -283,6 +288,7 @@ class Erasure:
             tables = SubjectTables(session, self._subject, self._catalog.pipelines)
             for rows in self._tables:
                 report(ProgressStep("tables", rows.table.name))
+                rows.expect(self._expected.offsets[rows.table.name], self._generation_of(rows.table.name))
                 try:
                     generation = tables.delete(rows, until_ms, self._generation_of(rows.table.name))
                 except DRIVER_ERRORS as e:

@@ -24,7 +24,7 @@ from fluvial.erasure.topics import Subject
 from fluvial.query import QueryTable, key_text, parse_key
 from fluvial.query.tables import all_series, catalogues_of
 from fluvial.records import EARLIEST_MS, I64, Column, Longs, Spans
-from fluvial.replay.records import ReplayError, ReplayRecords
+from fluvial.replay.records import MissingReplaysError, ReplayRecords
 from fluvial.sinks.rows import OFFSET_BITS, time_buckets
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired, select_partitions
 from fluvial.sinks.series_catalogue import delete_series
@@ -188,7 +188,7 @@ class SubjectTables:
     def _replay_generations(self, table: QueryTable) -> list[int]:
         try:
             return [replay.generation for replay in ReplayRecords(self._session, table.keyspace).of(table.name)]
-        except ReplayError:
+        except MissingReplaysError:
             return []  # without the table there were no replays
 
 

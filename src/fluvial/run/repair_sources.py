@@ -46,6 +46,7 @@ class ServerLog:
         self._topics_with_erasures: set[str] = set()
         self._erased: dict[str, ErasedOffsets] = {}
         self._erased_expire_at = -np.inf
+        self._replay_counts: dict[str, int] = {}
 
     async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
         """Return what can be read, what is erased, and what replays have written."""
@@ -56,8 +57,12 @@ class ServerLog:
         archived = await asyncio.to_thread(self._archived, topic, partition) if first else []
         available = _joined([*((begin, min(after, first)) for begin, after in archived), (first, end)])
         async with self._looking_up:
-            erased = await asyncio.to_thread(self._erased_for, pipeline)
             replays = await asyncio.to_thread(self._replays, pipeline)
+            if len(replays) != self._replay_counts.get(pipeline.name, 0):
+                # Repairs write in the new replay's generation, which the tombstones of an earlier erasure do not cover.
+                self._replay_counts[pipeline.name] = len(replays)
+                self._erased_expire_at = -np.inf
+            erased = await asyncio.to_thread(self._erased_for, pipeline)
         return Surroundings(
             available,
             erased.get((topic, partition), np.zeros(0, np.int64)),
