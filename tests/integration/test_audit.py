@@ -87,7 +87,8 @@ def test_unwritten_rows_are_not_missing_and_replayed_rows_are_compared(deployed:
     report = audit(name, "--recompute", "--wait", "0")
     assert report["ok"]
     assert sum(line["waiting"] for line in report["books"]) == 1
-    assert report["tables"][0]["fates"] == {"equal": 8, "not settled": 8}
+    # The two repaired rows are compared as of their own offset, although the replay is about to replace them.
+    assert report["tables"][0]["fates"] == {"equal": 10, "not settled": 6}
     deployed.run()  # the row is older than the table's row, which Cassandra keeps
     (table,) = audit(name, "--recompute")["tables"]
     assert (table["fates"], table["generations"]) == ({"equal": 17}, {"1": 8})

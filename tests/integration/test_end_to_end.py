@@ -12,23 +12,25 @@ import pytest
 
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.plans import plan_topics
-from fluvial.oracle.comparison import compare, read_table
-from fluvial.oracle.from_kafka import registry, run_oracle
+from fluvial.oracle.batch import batch_rows
+from fluvial.oracle.comparison import as_table, compare, identity, read_table
+from fluvial.oracle.from_kafka import partitions_of, read_partition, registry
+from fluvial.oracle.oracle import OracleResult, Row, run
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import GroupProgress
 from support.commands import Commands, environment
+from support.deployment import configured, separate_deployment
 from support.programs import FLUVIAL
 from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
-from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
 
 @dataclass(frozen=True)
 class Deployment:
-    """The command line with the test's servers, and a separate keyspace and consumer groups."""
+    """The command line with the test's servers, and its own topics, keyspace and consumer groups."""
 
     settings: Settings
     commands: Commands
@@ -45,18 +47,11 @@ class Deployment:
 
 @pytest.fixture(scope="module")
 def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
-    name, s = unique_keyspace("e2e"), cluster_settings
-    # Without repairs, the tables equal the oracle's live rows bit by bit.
-    overrides = {
-        "cassandra": s.cassandra.model_copy(update={"keyspace": name}),
-        "worker": s.worker.model_copy(update={"group": f"{name}-worker", "checkpoint_seconds": 0.5, "repair": False}),
-        "sink": s.sink.model_copy(update={"group": f"{name}-sink"}),
-    }
-    settings = s.model_copy(update=overrides)
-    deployment = Deployment(settings, Commands(environment(settings), tmp_path_factory.mktemp("e2e")))
-    deployment.fluvial("init")
-    yield deployment
-    drop_keyspace(s.cassandra, name)
+    with separate_deployment(cluster_settings, "e2e") as separate:
+        settings = configured(separate, worker={"checkpoint_seconds": 0.5})
+        deployment = Deployment(settings, Commands(environment(settings), tmp_path_factory.mktemp("e2e")))
+        deployment.fluvial("init")
+        yield deployment
 
 
 @pytest.fixture(autouse=True)
@@ -97,17 +92,26 @@ def differences(d: Deployment, pipeline: Pipeline) -> tuple[int, list[str]]:
     upstream = 0
     if plan.upstream is not None:
         upstream = len(GroupProgress(d.settings.kafka).positions("nobody", [plan.upstream]))
-    results = run_oracle(
-        pipeline,
-        d.settings.kafka.brokers,
-        registry(d.settings.registry.url),
-        upstream_partitions=upstream,
-        exhausted=True,
-    )
-    rows = [row for result in results.values() for row in result.rows]
     c = d.settings.cassandra
     table = read_table(c.contact_points.split(","), c.port, c.keyspace, pipeline.table.name)
-    return len(table), compare(pipeline, rows, table)
+    brokers = d.settings.kafka.brokers
+    expected = []
+    for partition in partitions_of(brokers, pipeline.source):
+        records = list(read_partition(brokers, registry(d.settings.registry.url), pipeline.source, partition))
+        live = run(pipeline, records, upstream_partitions=upstream, partition=partition, exhausted=True)
+        if pipeline.is_repaired and (live.ledger.late or live.ledger.filtered):
+            expected += with_origins(pipeline, batch_rows(pipeline, records, upstream_partitions=upstream), live, table)
+        else:
+            expected += live.rows
+    return len(table), compare(pipeline, expected, table)
+
+
+def with_origins(pipeline: Pipeline, rows: list[Row], live: OracleResult, table: list[Row]) -> Iterator[Row]:
+    """Yield the rows of a batch query with the origin of their live rows, or of the later repair that the table has."""
+    newest = as_table(pipeline, [*table, *live.rows])
+    for row in rows:
+        origin = newest.get(identity(pipeline, row), row)
+        yield row | {name: origin[name] for name in ("final", "source_partition", "source_offset")}
 
 
 def test_tables_match_the_oracle_after_worker_restarts(deployment: Deployment) -> None:

@@ -101,7 +101,6 @@ def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFact
             "group": f"{name}.worker",
             "declarations": str(folder / "declared.py"),
             "shipped": False,
-            "repair": False,
         },
         sink={"group": f"{name}.sink"},
     )
@@ -129,8 +128,8 @@ def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFact
 
 def test_tables_have_nulls_texts_and_merged_means(deployment: Deployment) -> None:
     assert deployment.rows("meter_minute", "a", "used", "mean", "spread", "unit", "metrics") == [
-        (0.0, None, None, None, ["energy"]),
-        (5.0, None, None, None, ["energy"]),
+        (4.0, None, None, None, ["energy"]),
+        (1.0, None, None, None, ["energy"]),
         (5.0, 21.5, 3.0, "°C", ["temperature"]),
         (None, 11.0, 0.0, "°C", ["temperature"]),
     ]
@@ -166,11 +165,17 @@ def test_alert_rule_ignores_rows_without_a_value(deployment: Deployment) -> None
 def test_archive_of_results_has_nulls_and_texts(deployment: Deployment, tmp_path: Path) -> None:
     deployment.commands.run("archive", "--results", "meter_minute", "--to", str(tmp_path))
     rows = pyarrow.dataset.dataset(list(map(str, tmp_path.rglob("*.parquet")))).to_table().to_pylist()
-    own = sorted((row for row in rows if row["sensor_id"] == "a"), key=lambda row: row["window_start"])
+    # The archive has all versions of a repaired row.
+    rows.sort(key=lambda row: (row["window_start"], row["source_offset"]))
+    own = {row["window_start"]: row for row in rows if row["sensor_id"] == "a"}.values()
     assert [(row["mean"], row["unit"]) for row in own] == [(None, None), (None, None), (21.5, "°C"), (11.0, "°C")]
 
 
 def test_replay_continues_from_a_late_reading_before_its_range(deployment: Deployment) -> None:
+    cassandra = deployment.settings.cassandra
+    with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+        row = f"sensor_id = 'a' AND day = '2024-03-01' AND window_start = {NOON + MINUTE}"
+        session.execute(f"UPDATE meter_minute USING TIMESTAMP 1000 SET used = 5 WHERE {row}")  # as before its repair
     second_minute = ("--from", "2024-03-01T12:01", "--to", "2024-03-01T12:04")
     deployment.commands.run("replay", "meter_minute", *second_minute, "--into", "fixed")
     assert "1  rows differ" in deployment.commands.run("compare", "meter_minute", "fixed", "--drop", code=1).out

@@ -29,6 +29,7 @@ from fluvial.stream_apps.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.commands import Commands, environment
+from support.deployment import configured
 from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 
@@ -67,9 +68,6 @@ class Deployment:
     def replay(self, *, dry: bool = False, resume: bool = False, **options: Any) -> ReplaySummary:
         request = ReplayRequest(**({"pipeline": self.pipeline.name, "begin": NOON, "end": NOON + HOUR // 3} | options))
         return asyncio.run(ReplayRun(self.settings, self.catalog, request).run(dry=dry, resume=resume))
-
-    def run(self) -> None:
-        asyncio.run(run_until_caught_up(self.settings, self.catalog))
 
     def table(self, name: str = "") -> dict[Any, Row]:
         c = self.settings.cassandra
@@ -134,7 +132,7 @@ def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFact
             "worker": s.worker.model_copy(
                 update={
                     "group": f"{name}-worker", "pipelines": f"{name},{name}_ttl", "declarations": str(folder / "declared.py"),
-                    "repair": False,
+                    "shipped": False,
                 }
             ),
             "sink": s.sink.model_copy(update={"group": f"{name}-sink"}),
@@ -146,7 +144,9 @@ def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFact
     d.publish([(f"s{n % 5}", 10 * n, n / 7, n) for n in range(240)])  # 40 minutes of five sensors
     late = [(f"s{n % 4}", 95 + 61 * n, 1000.0 + n, 10_000 + n) for n in range(30)]  # half an hour of late events
     d.publish([*late, late[3], late[-1]])
-    d.run()
+    # The replays are to add these late events, so this one run drops them. The live services repair as usual.
+    dropping = configured(s, worker={"repair": False})
+    asyncio.run(run_until_caught_up(dropping, load_catalog(dropping)))
     yield d
     drop_keyspace(s.cassandra, name)
 
@@ -224,14 +224,15 @@ def test_side_table_is_compared_and_promoted(deployment: Deployment, live: None)
 def test_killed_replay_resumes_with_the_same_generation(deployment: Deployment, live: None) -> None:
     name = deployment.pipeline.name
     deployment.publish([(f"s{n % 5}", 7 + 60 * n, -1.0 - n, 20_000 + n) for n in range(20)])
-    span = ("--from", "2024-03-01T12:00:00Z", "--to", "2024-03-01T12:20:00Z")
+    # The worker repairs these meanwhile. Two dropped events after 12:30 are left for the replay to write.
+    span = ("--from", "2024-03-01T12:00:00Z", "--to", "2024-03-01T12:35:00Z")
     failpoint = {"FLUVIAL_FAILPOINTS": "publisher.before-delivery-report=kill@1"}
     with deployment.commands.started("replay", name, *span, **failpoint) as killed:
         assert killed.wait(300) == -signal.SIGKILL
     summary = deployment.replay(resume=True)
     assert summary.in_table is True
     after, expected = deployment.table(), deployment.oracle(never_late)
-    inside = [at for at in after if NOON <= at[2] < NOON + 20 * MINUTE]
+    inside = [at for at in after if NOON <= at[2] < NOON + 35 * MINUTE]
     assert [values(after[at]) for at in inside] == [values(expected[at]) | {"final": True} for at in inside]
     assert summary.generation == max(after[at]["generation"] for at in inside)
     deployment.commands.run("replay", name, "--resume", code=1)  # nothing is unfinished

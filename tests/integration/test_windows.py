@@ -124,7 +124,6 @@ def site(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFactory) -
         worker={
             "group": f"{name}-worker",
             "shipped": False,
-            "repair": False,
             "declarations": str(folder / "declaration.py"),
         },
         sink={"group": f"{name}-sink"},
@@ -185,6 +184,9 @@ def test_replays_correct_days_and_restore_latest_rows(site: Site) -> None:
     assert site.audit(code=1)["by_sensor"] == {"missing": 3}
     assert "nothing was written" in site.replay("by_sensor", START + DAY_MS)
     site.replay("by_sensor", now, code=3)
+    assert "nothing was written" in site.replay("days", START + 3 * DAY_MS)  # the late reading has been repaired
+    repaired_day = f"sensor_id = 's1' AND month = '2024-03-01' AND window_start = {START + 2 * DAY_MS - HOUR_MS}"
+    site.execute(f"UPDATE days USING TIMESTAMP 1000 SET count = 1 WHERE {repaired_day}")
     site.replay("days", START + 3 * DAY_MS, code=3)
     site.replay("by_site", now, "--into", "trial")
     assert len(site.rows("by_site_trial")) == 3

@@ -311,7 +311,17 @@ class TableComparison:
             return False
         if not _has_cells(row, expected) and (closed_at is None or generation > now.generation):
             return False  # an early row, or that of a replay
-        self._compare(identity, found, expected | {"generation": generation, "source_offset": offset})
+        if generation > now.generation:
+            self.generations[generation] += 1
+        origin = {"generation": generation, "source_partition": part.partition, "source_offset": offset}
+        # A repair can merge a closed session with an open one.
+        if (
+            not isinstance(self.pipeline.window, Session)
+            and self.expects(identity)
+            and offset <= now.covered[part.partition]
+        ):
+            origin["final"] = closed_at is not None
+        self._compare(identity, found, expected | origin)
         return True
 
     def _note_split(self, identity: Identity) -> None:
@@ -529,10 +539,18 @@ def read_table(contact_points: list[str], port: int, keyspace: str, table: str) 
     from cassandra.cluster import Cluster
 
     cluster = Cluster(
-        contact_points, port=port, connect_timeout=TIMEOUT_SECONDS, control_connection_timeout=TIMEOUT_SECONDS
+        contact_points,
+        port=port,
+        connect_timeout=TIMEOUT_SECONDS,
+        control_connection_timeout=TIMEOUT_SECONDS,
+        protocol_version=4,  # all servers have it, so none is negotiated
+        schema_metadata_enabled=False,
     )
     try:
-        return [_stamped(found) for found in TableReader(cluster.connect(), keyspace, table).rows()]
+        session = cluster.connect()
+        cluster.refresh_keyspace_metadata(keyspace, max_schema_agreement_wait=0)
+        cluster.refresh_table_metadata(keyspace, table, max_schema_agreement_wait=0)
+        return [_stamped(found) for found in TableReader(session, keyspace, table).rows()]
     finally:
         cluster.shutdown()
 
