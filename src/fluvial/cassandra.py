@@ -28,6 +28,7 @@ from cassandra.policies import (
 from cassandra.pool import NoConnectionsAvailable
 from cassandra.protocol import ErrorMessage
 
+from fluvial.cassandra_schema import limit_schema
 from fluvial.errors import FluvialError, SettingsError
 from fluvial.settings import CassandraSettings
 from fluvial.tls import client_tls
@@ -139,6 +140,7 @@ def connect(settings: CassandraSettings, purpose: Purpose, *, keyspace: str | No
         execution_profiles={EXEC_PROFILE_DEFAULT: _profile(settings, purpose)},
         auth_provider=_auth(settings),
     )
+    limit_schema(cluster, {settings.keyspace, keyspace or settings.keyspace})
     try:
         try:
             session = cluster.connect()

@@ -9,7 +9,10 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import FallthroughRetryPolicy, RetryPolicy, TokenAwarePolicy
 
 from fluvial.cassandra import CassandraError, connect, connected
+from fluvial.provision.tables import ensure_keyspace
 from fluvial.settings import CassandraSettings
+from support.servers import unique_keyspace
+from support.waiting import until
 
 pytestmark = pytest.mark.integration
 
@@ -62,3 +65,28 @@ def test_unreadable_ca_file_is_named(cassandra: CassandraSettings, tmp_path: Pat
     missing = str(tmp_path / "ca.pem")
     with pytest.raises(CassandraError, match=rf"ssl_ca_location {missing}: No such file"):
         connect(with_changes(cassandra, ssl_ca_location=missing), "read")
+
+
+def test_tables_of_other_keyspaces_are_only_loaded_when_they_are_used(cassandra: CassandraSettings) -> None:
+    own = unique_keyspace("own")
+    other = unique_keyspace("other")
+    settings = cassandra.model_copy(update={"keyspace": own})
+    with connected(settings, "write") as creating, connected(settings, "read") as following:
+        try:
+            for name in (other, own):
+                ensure_keyspace(creating, cassandra.model_copy(update={"keyspace": name}))
+                creating.execute(f"CREATE TABLE {name}.t (k int PRIMARY KEY)", timeout=60)
+                until(lambda name=name: name in following.cluster.metadata.keyspaces, 60)
+            # The driver drops the event of a table that it handles before that of its keyspace.
+            creating.execute(f"ALTER TABLE {own}.t ADD v int", timeout=60)
+            until(lambda: "t" in following.cluster.metadata.keyspaces[own].tables, 60, "the session follows its tables")
+            with connected(settings, "read") as later:
+                for session in (creating, following, later):
+                    keyspaces = session.cluster.metadata.keyspaces
+                    assert isinstance(keyspaces[own].tables, dict)
+                    assert not isinstance(keyspaces[other].tables, dict)
+                    assert list(keyspaces[other].tables["t"].columns) == ["k"]
+                    assert "settings" in keyspaces["system_views"].tables
+        finally:
+            for name in (other, own):
+                creating.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)

@@ -27,8 +27,8 @@ LAYERS = (
     {"query", "transport"},
     {"arrow", "cassandra", "client", "cluster", "page", "plotting", "tabular", "traces", "web"},
     {
-        "arrow_columns", "columns", "compiling", "errors", "failpoints", "kernel_cache", "logs", "metrics", "paths",
-        "progress", "records", "settings", "text_tables", "timestamps", "tls",
+        "arrow_columns", "cassandra_schema", "columns", "compiling", "errors", "failpoints", "kernel_cache", "logs",
+        "metrics", "paths", "progress", "records", "settings", "text_tables", "timestamps", "tls",
     },
 )  # fmt: skip
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
