@@ -38,8 +38,12 @@ from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
 from fluvial.transport.joined_batches import read_records
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
+from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
+
+# A sink that has nothing left to write commits at once, but not more often than this.
+EARLY_COMMIT_SECONDS = 1.0
 _T = TypeVar("_T")
 
 # Per topic: one lane decodes while the other one writes.
@@ -178,6 +182,9 @@ class Sink:
             self.app.agent(self.app.batch_topic(name), name=f"fluvial.sink.{name}")(self._agent)
         self.app.timer(1.0, name="fluvial.sink.pauses")(self._follow_pauses)
         self.app.timer(1.0, name="fluvial.sink.lanes")(self._start_all_lanes)
+        # Replays, rebuilds and corrections of alerts wait for the committed offsets.
+        self._early_commit = Trigger(lambda: self.app.consumer.commit(), EARLY_COMMIT_SECONDS)
+        self.app.task(self._early_commit.serve)
 
     def _warm_up(self, topic: SinkTopic) -> None:
         """Process an empty batch, which compiles the loops and finds errors before the first row."""
@@ -240,6 +247,8 @@ class Sink:
         self._released.set()
         if not lane.cancelled():
             self._start_lanes(topic)
+            if not self._lanes:
+                self._early_commit.fire()
 
     async def _handle(self, batches: Sequence[FetchedBatch]) -> None:
         """Write consecutive batches of one partition, and acknowledge them."""

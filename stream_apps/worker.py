@@ -19,7 +19,7 @@ from fluvial.errors import FluvialError, PublishError
 from fluvial.records import Longs, RecordColumns
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.alert_corrections.evaluation import AlertHistory
-from fluvial.stream_apps.alert_corrections.service import POLL_SECONDS, AlertCorrector
+from fluvial.stream_apps.alert_corrections.service import AlertCorrector
 from fluvial.stream_apps.catch_up import CatchUpReader
 from fluvial.stream_apps.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
@@ -210,10 +210,12 @@ class Worker:
             self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, guard.check))
         if self._key_fields:
             self.app.timer(settings.checkpoint_seconds, name="fluvial.split-keys")(self.split_watch.check_if_due)
+        self._alert_corrector: AlertCorrector | None = None
         if alert_history is not None and any(plan.alerts for plan in plans.values()):
             # A failure only postpones the correction, so it must not stop the publisher of the results.
-            corrector = AlertCorrector(self.app, alert_history, self._states.values, self._ensure_checkpoint_publisher)
-            self.app.timer(POLL_SECONDS, name="fluvial.alert-corrections")(corrector.answer_pending)
+            self._alert_corrector = AlertCorrector(
+                self.app, alert_history, self._states.values, self._ensure_checkpoint_publisher
+            )
 
     @property
     def stages(self) -> dict[TP, PartitionStage]:
@@ -297,6 +299,7 @@ class Worker:
                 failpoints.hit("worker.between-fold-and-publish")
                 deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
+                self._wake_corrections(state.stage)
         except BaseException as e:
             batch, state.broken = join_batches(batches), True
             if self._states.get(TP(batch.topic, batch.partition)) is state:
@@ -377,6 +380,12 @@ class Worker:
             output = await self._in_thread(lambda: self._encode(stage, stage.overdue_rows(now)))
             if deliveries := await publish_output(output, await self._ensure_publisher()):
                 start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
+            self._wake_corrections(stage)
+
+    def _wake_corrections(self, stage: PartitionStage) -> None:
+        for service in (self._repairs, self._alert_corrector):
+            if service is not None:
+                service.wake_for(stage)
 
     async def _pace_joins(self) -> None:
         if self.app.flow_control.is_active():
@@ -467,6 +476,8 @@ class Worker:
         if self._repairs is not None and not self._is_repairing:
             self._is_repairing = True
             await self.app.add_async_context(self._repairs)
+        for stage in self.stages.values():
+            self._wake_corrections(stage)
         self.assigned.set()
         needed = {tp: h.stage.required_offset for tp, h in self._states.items()}
         return {

@@ -15,10 +15,12 @@ from fluvial.stream_apps.operators.alerts import AlertOperator
 from fluvial.stream_apps.stage import Branch, PartitionStage
 from fluvial.transport.app import BatchApp
 from fluvial.transport.publisher import Publisher
+from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
 
-POLL_SECONDS = 1.0
+# Requests are collected for this long between two rounds.
+PAUSE_SECONDS = 1.0
 RETRY_SECONDS = 5.0
 # These keys of a rule and partition share one wait for the sink, and one read of the stored alerts.
 KEYS_PER_JOB = 500
@@ -71,8 +73,15 @@ class AlertCorrector:
         self._publisher = publisher
         self._reading = asyncio.Lock()
         self._is_open = False
+        self._trigger = Trigger(self._answer_pending, PAUSE_SECONDS)
+        app.task(self._trigger.serve)
 
-    async def answer_pending(self) -> None:
+    def wake_for(self, stage: PartitionStage) -> None:
+        """Start a round if a stage has pending keys. Call it whenever the stage has changed."""
+        if pending_corrections(stage):
+            self._trigger.fire()
+
+    async def _answer_pending(self) -> None:
         """Publish answers for some pending keys of each rule and partition. Failures are logged."""
         work = [
             self._answer(partition, branch, operator)
@@ -90,6 +99,8 @@ class AlertCorrector:
         if errors:
             log.warning("cannot correct alerts yet: %s; retrying in %.0f s", errors[0], RETRY_SECONDS)
             await asyncio.sleep(RETRY_SECONDS)
+        for partition in self._partitions():
+            self.wake_for(partition.stage)
 
     async def _answer(self, partition: AssignedPartition, branch: Branch, operator: AlertOperator) -> None:
         stage = partition.stage

@@ -22,8 +22,8 @@ from fluvial.timestamps import readable_utc
 
 log = logging.getLogger(__name__)
 
-POLL_SECONDS = 1.0
-# Late events are collected between two rounds of a pipeline, for about as long as the last one took.
+# Late events are collected between two rounds of a pipeline, for as long as the last one took, within these limits.
+LEAST_PAUSE_SECONDS = 1.0
 MOST_PAUSE_SECONDS = 10.0
 # Each may take `recompute.MOST_STATE_BYTES`.
 MOST_JOBS = 3
@@ -100,6 +100,9 @@ class RepairService:
         # By pipeline: since when its job has worked without giving way.
         self._working_since: dict[str, float] = {}
         self._task: asyncio.Task[None] | None = None
+        # The pipelines that are in a round, or in the pause after it.
+        self._busy_pipelines: set[str] = set()
+        self._may_have_work = asyncio.Event()
 
     async def __aenter__(self) -> "RepairService":
         self._task = asyncio.create_task(self._run())
@@ -110,6 +113,11 @@ class RepairService:
             self._task.cancel()
             await asyncio.wait([self._task])
         await self._source.close()
+
+    def wake_for(self, stage: PartitionStage) -> None:
+        """Start the repairs that are due in a stage. Call it whenever the stage has changed."""
+        if any(repairs.due for name, repairs in stage.repairs.items() if name not in self._busy_pipelines):
+            self._may_have_work.set()
 
     async def repair_all(self) -> None:
         """Return when nothing is due.
@@ -133,14 +141,15 @@ class RepairService:
         return due
 
     async def _run(self) -> None:
-        rounds: dict[str, asyncio.Task[None]] = {}
         try:
             async with asyncio.TaskGroup() as group:
                 while True:
-                    await asyncio.sleep(POLL_SECONDS)
+                    self._may_have_work.clear()
                     for name, partitions in self._due().items():
-                        if name not in rounds or rounds[name].done():
-                            rounds[name] = group.create_task(self._round(name, partitions))
+                        if name not in self._busy_pipelines:
+                            self._busy_pipelines.add(name)
+                            group.create_task(self._round(name, partitions))
+                    await self._may_have_work.wait()
         except ExceptionGroup as errors:  # rows would stay wrong silently
             await asyncio.shield(self._host.fail_stop(errors.exceptions[0]))  # stopping the app cancels this task
 
@@ -159,7 +168,10 @@ class RepairService:
                 failure = e
         if failure is not None:
             log.warning("late events wait for their repair: %s; retrying in %.0f s", failure, RETRY_SECONDS)
-        await asyncio.sleep(RETRY_SECONDS if failure else min(self._host.clock() - started, MOST_PAUSE_SECONDS))
+        pause_seconds = min(max(self._host.clock() - started, LEAST_PAUSE_SECONDS), MOST_PAUSE_SECONDS)
+        await asyncio.sleep(RETRY_SECONDS if failure else pause_seconds)
+        self._busy_pipelines.remove(name)
+        self._may_have_work.set()
 
     async def _repair(self, name: str, partition: AssignedPartition) -> None:
         stage, repairs = partition.stage, partition.stage.repairs[name]

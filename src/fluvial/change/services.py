@@ -3,8 +3,7 @@
 import asyncio
 import logging
 
-from confluent_kafka import KafkaException, TopicPartition
-from confluent_kafka.admin import OffsetSpec
+from confluent_kafka import KafkaException, TopicCollection
 
 from fluvial.change import ChangeError
 from fluvial.change.steps import plan_steps, with_dependents
@@ -22,8 +21,11 @@ from fluvial.transport.deployment import (
     deployment_topic,
     read_deployment,
 )
+from fluvial.transport.reading import LogReader
 
-POLL_SECONDS = 2.0
+# The broker answers a fetch as soon as there is a record, or else after this time.
+FETCH_SECONDS = 10.0
+RETRY_SECONDS = 2.0
 ANSWER_SECONDS = 5.0
 
 log = logging.getLogger(__name__)
@@ -77,19 +79,29 @@ def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployme
 async def wait_for_revision(settings: Settings, revision: int) -> str:
     """Return the reason for a restart, as soon as the record of the deployment has another revision."""
     admin = admin_client(settings.kafka, {"log_level": 2})
-    place = TopicPartition(settings.kafka.topic(deployment_topic(settings.worker.group)), 0)
-    seen = 0
+    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
     while True:
-        await asyncio.sleep(POLL_SECONDS)
         try:
-            # Not `fluvial.transport.offsets`, whose thread would delay a stop. An outdated leader soon expires.
-            (answer,) = admin.list_offsets({place: OffsetSpec.latest()}, request_timeout=ANSWER_SECONDS).values()
-            end = (await asyncio.shield(asyncio.wrap_future(answer))).offset
-            if end != seen and (await asyncio.to_thread(read_deployment, settings)).revision != revision:
-                return "the deployment has changed"
-            seen = end
+            # A reader would create a missing topic. Not in a thread, which would delay a stop.
+            description = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_SECONDS)[topic]
+            await asyncio.shield(asyncio.wrap_future(description))
+            await _follow_revisions(settings, topic, revision)
         except (KafkaException, FluvialError) as e:
             log.debug("cannot read the record of the deployment: %s", e)
+            await asyncio.sleep(RETRY_SECONDS)
+        else:
+            return "the deployment has changed"
+
+
+async def _follow_revisions(settings: Settings, topic: str, revision: int) -> None:
+    place = topic, 0
+    async with LogReader(settings.kafka, [topic], wait_ms=int(1000 * FETCH_SECONDS)) as reader:
+        first, end = (await reader.bounds([place]))[place]
+        reader.start({place: max(first, end - 1)})  # the newest record may have arrived since the service read it
+        while True:
+            has_news = bool(await reader.fetch(FETCH_SECONDS))
+            if has_news and (await asyncio.to_thread(read_deployment, settings)).revision != revision:
+                return
 
 
 def _mismatch(name: str, declared: Pipeline | Rekey, catalog: Catalog, rebuild: Rebuild) -> str:

@@ -145,6 +145,7 @@ def run_service(settings: Settings, service: Coroutine[Any, Any, None], *changes
             exit_timer.start()
             for watch in watches:
                 watch.cancel()
+            await asyncio.wait(watches)  # they close their connections
 
     restart, exit_timer = _Restart(), threading.Timer(EXIT_SECONDS, _exit_at_once)
     try:

@@ -203,6 +203,7 @@ async def _wait_for_no_lag(
         if lag == 0 and seen == ends:
             return
         ends = seen if lag == 0 else None
-        if lag == 0 and finish is not None:
+        if lag:
+            await asyncio.sleep(POLL_SECONDS)
+        elif finish is not None:
             await finish()
-        await asyncio.sleep(POLL_SECONDS)

@@ -113,6 +113,7 @@ class SimulatedApp:
         self._buffered = buffered_batches
         self._agents: list[tuple[str, Callable[[Any], Awaitable[None]]]] = []
         self._timers: list[tuple[float, Callable[[], Awaitable[None]]]] = []
+        self._tasks: list[Callable[[], Awaitable[None]]] = []
         self._streams: dict[str, AgentStream] = {}
         self._exits = contextlib.AsyncExitStack()
         self._wake = asyncio.Event()
@@ -162,6 +163,13 @@ class SimulatedApp:
     def timer(self, seconds: float, name: str) -> Callable[[Any], None]:
         return lambda function: self._timers.append((seconds, function))
 
+    def task(self, function: Callable[[], Awaitable[None]]) -> None:
+        self._tasks.append(function)
+
+    async def commit(self) -> None:
+        if self.flowing and not self.frozen:
+            await self._commit()
+
     @contextlib.contextmanager
     def expected_wait(self, why: str) -> Iterator[None]:
         yield
@@ -179,6 +187,7 @@ class SimulatedApp:
         """Run until stopped. Raise the error that stopped the app, if any."""
         tasks = [asyncio.create_task(self._agent(topic, f)) for topic, f in self._agents]
         tasks += [asyncio.create_task(self._timer(s, f)) for s, f in self._timers]
+        tasks += [asyncio.create_task(self._task(function)) for function in self._tasks]
         tasks += [asyncio.create_task(self._fetch()), asyncio.create_task(self._commits())]
         for topic in self._topics:
             self._kafka.listen(topic, self._process, self.wake)
@@ -326,8 +335,7 @@ class SimulatedApp:
     async def _commits(self) -> None:
         while True:
             await asyncio.sleep(COMMIT_SECONDS)
-            if self.flowing and not self.frozen:
-                await self._commit()
+            await self.commit()
 
     async def _commit(self) -> None:
         offsets = {tp: prefix.position for tp, prefix in self.prefixes.items()}
@@ -346,6 +354,9 @@ class SimulatedApp:
         while self.failure is None:
             await asyncio.sleep(seconds)
             await self._stop_on_error(function())
+
+    async def _task(self, function: Callable[[], Awaitable[None]]) -> None:
+        await self._stop_on_error(function())
 
     async def _stop_on_error(self, step: Awaitable[None]) -> None:
         try:

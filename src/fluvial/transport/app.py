@@ -41,6 +41,7 @@ from urllib.parse import quote
 
 import faust
 from faust.assignor import PartitionAssignor
+from faust.tables import TableManager
 from faust.types import TP
 from yarl import URL
 
@@ -152,6 +153,18 @@ class CompactAssignor(PartitionAssignor):  # type: ignore[misc]
 
     def _get_external_topic_distribution(self, assignments: Any) -> dict[str, Any]:
         return {}
+
+
+class PromptTableManager(TableManager):  # type: ignore[misc]
+    """Lets an app without Faust tables subscribe at once. Faust's own manager first sleeps for a second."""
+
+    async def on_start(self) -> None:
+        """Start the recovery, which also resumes the partitions after each assignment."""
+        if self.data:
+            await super().on_start()
+        elif not self.should_stop:
+            await self._update_channels()
+            await self.recovery.start()
 
 
 class BatchApp(faust.App):  # type: ignore[misc]
@@ -403,6 +416,7 @@ def batch_app(
         producer_connections_max_idle_ms=idle_ms(kafka),
         Agent=FailStopAgent,
         PartitionAssignor=CompactAssignor,
+        TableManager=PromptTableManager,
         Event=StrictEvent,
         Stream=AckOnResume,
         Topic=StrictTopic,

@@ -40,8 +40,11 @@ class OffsetGoneError(TransportError):
 class LogReader:
     """Reads the committed records of topics from any offsets, in one event loop."""
 
-    def __init__(self, kafka: KafkaSettings, topics: Iterable[str], *, partition_bytes: int = 4 << 20) -> None:
-        """Create a reader; ``async with`` connects it."""
+    def __init__(
+        self, kafka: KafkaSettings, topics: Iterable[str], *, partition_bytes: int = 4 << 20, wait_ms: int = 100
+    ) -> None:
+        """Create a reader; ``async with`` connects it. A broker without new records holds a fetch for ``wait_ms``."""
+        self._wait_ms = wait_ms
         self._topics = frozenset(topics)
         self._kafka = kafka
         self._partition_bytes = partition_bytes
@@ -61,7 +64,7 @@ class LogReader:
             isolation_level="read_committed",
             max_partition_fetch_bytes=self._partition_bytes,
             fetch_max_bytes=64 << 20,
-            fetch_max_wait_ms=100,
+            fetch_max_wait_ms=self._wait_ms,
             fetch_min_bytes=1,
         )
         try:

@@ -59,4 +59,4 @@ def test_refusal_is_not_repeated():
 def test_no_other_code_relies_on_the_cached_leaders():
     files = [file for folder in ("src", "producers", "stream_apps", "sinks") for file in (ROOT / folder).rglob("*.py")]
     callers = {file.name for file in files if ".list_offsets(" in file.read_text()}
-    assert callers == {"offsets.py", "services.py"}  # the latter refreshes the leader itself
+    assert callers == {"offsets.py"}

@@ -1,0 +1,29 @@
+"""A trigger starts its work at once, and loses no cause that arrives meanwhile."""
+
+import asyncio
+from contextlib import closing
+
+from fluvial.testing.loop import Trace, VirtualLoop
+from fluvial.transport.triggers import Trigger
+
+
+def test_work_starts_at_once_and_causes_during_it_share_one_more_call():
+    starts = []
+
+    async def work():
+        starts.append(loop.time())
+        await asyncio.sleep(2)
+
+    async def fire_at(*times):
+        trigger = Trigger(work, pause_seconds=1)
+        for time in times:
+            loop.call_at(time, trigger.fire)
+        serving = asyncio.create_task(trigger.serve())
+        await asyncio.sleep(100)
+        serving.cancel()
+        await asyncio.wait([serving])
+
+    with closing(VirtualLoop(Trace(keep=False), max_steps=100)) as loop:
+        loop.run_until_complete(fire_at(10, 10.5, 11, 50))
+
+    assert starts == [10, 13, 50]
