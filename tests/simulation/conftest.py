@@ -1,6 +1,7 @@
 """Options: ``pytest tests/simulation --seed 1234`` runs one seed, ``--seeds 5000`` runs new random ones."""
 
 import logging
+import random
 from collections.abc import Iterator
 
 import pytest
@@ -11,6 +12,20 @@ from support.trials.report import SIMULATION_ROW, Outcome
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--seed", type=int, help="simulate this seed and print its log")
     parser.addoption("--seeds", type=int, help="simulate this number of new random seeds")
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    """Use the seed of ``--seed``, the random ones of ``--seeds``, or the module's ``FIXED_SEEDS``."""
+    if "seed" not in metafunc.fixturenames or not hasattr(metafunc.module, "FIXED_SEEDS"):
+        return
+    if (chosen := metafunc.config.getoption("--seed", default=None)) is not None:
+        seeds = [chosen]
+    elif count := metafunc.config.getoption("--seeds", default=None):
+        runs = max(count // getattr(metafunc.module, "SEED_COST", 1), 1)
+        seeds = [random.SystemRandom().randrange(1 << 40) for _ in range(runs)]
+    else:
+        seeds = metafunc.module.FIXED_SEEDS
+    metafunc.parametrize("seed", seeds)
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -13,6 +13,8 @@ from fluvial.testing.simulation import Simulation
 from support.simulated.planted_bugs import PLANTS
 from support.simulated.runs import Plan, draw_plan, run_plan, simulated
 
+pytestmark = pytest.mark.extended
+
 #: A bug must be detected within this number of suitable runs.
 MAX_RUNS = 40
 

@@ -1,7 +1,6 @@
 """Workers and sinks on simulated servers with faults: every row and every ledger must match the oracle."""
 
 import os
-import random
 import subprocess
 import sys
 from dataclasses import replace
@@ -9,21 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from support.seeds import split_seeds
 from support.simulated.plan_filters import with_late_events
 from support.simulated.runs import draw_plan, run_plan, run_seed
 from support.simulated.topologies import REPARTITIONS, TOPOLOGIES
 
-FIXED_SEEDS = range(1, 37)
-
-
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Use the seed of ``--seed``, the random ones of ``--seeds``, or the fixed ones."""
-    if "seed" in metafunc.fixturenames:
-        chosen, count = (metafunc.config.getoption(name, default=None) for name in ("--seed", "--seeds"))
-        random_seeds = [random.SystemRandom().randrange(1 << 40) for _ in range(count or 0)]
-        metafunc.parametrize(
-            "seed", random_seeds if chosen is None and count else FIXED_SEEDS if chosen is None else [chosen]
-        )
+FIXED_SEEDS = split_seeds(range(1, 37), default=16)
 
 
 def test_new_seeds_match_the_oracle(seed: int, request: pytest.FixtureRequest) -> None:
@@ -35,6 +25,7 @@ def test_new_seeds_match_the_oracle(seed: int, request: pytest.FixtureRequest) -
         pytest.fail(str(outcome if keep_log else run_seed(seed, keep_log=True)), pytrace=False)
 
 
+@pytest.mark.extended
 def test_seed_gives_the_same_run_in_every_process() -> None:
     program = (
         "import logging, sys; logging.disable(logging.CRITICAL)\n"
@@ -52,7 +43,7 @@ def test_seed_gives_the_same_run_in_every_process() -> None:
     assert digests == " ".join(run_seed(seed).digest for seed in (11, 12, 13)) + "\n"
 
 
-@pytest.mark.parametrize("number", range(1, 9))
+@pytest.mark.parametrize("number", split_seeds(range(1, 9), default=4))
 def test_repartitions_and_rollups_read_everything_once(number: int) -> None:
     run = run_plan(replace(draw_plan(number), topology=REPARTITIONS))
     assert not run.violations, str(run)

@@ -296,15 +296,15 @@ class Simulation:
             for i in range(count):
                 self._start(f"{kind}{i}", kind)
         self._start("gateway", "gateway")
-        faults, correction, *background = [
+        faults, operating, *background = [
             asyncio.create_task(c)
-            for c in (self._inject_faults(), self._deploy_correction(), self._tick_regularly(), self.read_tables())
+            for c in (self._inject_faults(), self.operate(), self._tick_regularly(), self.read_tables())
         ]
         sending = asyncio.create_task(self._send_all())
         await asyncio.sleep(self.plan.duration)
         self.end_faults()
         await asyncio.wait_for(sending, RECOVERY_SECONDS)
-        await asyncio.gather(faults, correction)
+        await asyncio.gather(faults, operating)
         if self.close_ms is not None:
             self._tick(self.close_ms)
         await self._wait_until_processed()
@@ -599,8 +599,11 @@ class Simulation:
                     log.records[i] = r._replace(value=corrupted)
                     return
 
-    async def _deploy_correction(self) -> None:
-        """Replace the workers with corrected ones of a higher generation. Paused workers may later resume as zombies."""
+    async def operate(self) -> None:
+        """Do the operator's work, for which the run waits.
+
+        It replaces the workers with corrected ones of a higher generation. Paused workers may later resume as zombies.
+        """
         if self.plan.corrected_at is None:
             return
         await asyncio.sleep(self.plan.corrected_at)

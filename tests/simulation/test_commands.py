@@ -1,0 +1,25 @@
+"""`fluvial apply`, `replay` and `erase` on simulated servers, with faults and late events: the tables must equal SQL."""
+
+from support.seeds import split_seeds
+from support.simulated.operations import OperatedDeployment
+
+SCENARIOS = (
+    ("apply", "replay", "erase"),
+    ("replay", "apply"),
+    ("apply", "erase"),
+    ("replay", "erase"),
+    ("apply", "apply", "replay"),
+)
+FIXED_SEEDS = split_seeds(range(40), default=3)
+# A run takes about as long as so many without commands. `--seeds` is divided by it.
+SEED_COST = 10
+
+
+def test_tables_equal_sql_after_commands(seed: int) -> None:
+    commands = SCENARIOS[seed % len(SCENARIOS)]
+    deployment = OperatedDeployment(seed, commands)
+
+    deployment.run()
+
+    print(commands, deployment.plan, *deployment.trace.lines, sep="\n")
+    assert deployment.find_violations() == []

@@ -1,0 +1,72 @@
+"""Run blocking code, such as a command, in a simulated process.
+
+The code runs in a greenlet. Wherever it would block, it gives way to the virtual loop, so services and faults go on meanwhile,
+and the process can be killed there. Blocking calls elsewhere, as in `asyncio.to_thread`, take no virtual time.
+"""
+
+import asyncio
+import contextvars
+import time
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import greenlet
+
+from fluvial.testing.kafka import SimulatedKafka
+
+
+class _BlockingCall(greenlet.greenlet):
+    pass
+
+
+async def run_blocking(function: Callable[[], Any]) -> Any:
+    """Call a function that may use `wait_for` and `sleep`, and return its result."""
+    call = _BlockingCall(function)
+    call.gr_context = contextvars.copy_context()
+    try:
+        request = call.switch()
+        while not call.dead:
+            try:
+                result = await request
+            except Exception as error:
+                request = call.throw(error)
+            else:
+                request = call.switch(result)
+        return request
+    finally:
+        # The simulation has ended. Left to the garbage collector, the function's clean-up would use real clients.
+        while not call.dead:
+            if asyncio.iscoroutine(request := call.throw()):
+                request.close()
+
+
+def wait_for(coroutine: Coroutine[Any, Any, Any]) -> Any:
+    """Replace `asyncio.run`."""
+    call = greenlet.getcurrent()
+    assert isinstance(call, _BlockingCall), "only the main thread of a simulated command can run an event loop"
+    return call.parent.switch(coroutine)
+
+
+def sleep(seconds: float) -> None:
+    """Replace `time.sleep`."""
+    if isinstance(greenlet.getcurrent(), _BlockingCall):
+        wait_for(asyncio.sleep(seconds))
+
+
+class VirtualTime:
+    """Replaces the module `time`."""
+
+    sleep = staticmethod(sleep)
+    perf_counter = staticmethod(time.perf_counter)  # only for metrics
+
+    def __init__(self, kafka: SimulatedKafka) -> None:
+        self._kafka = kafka
+
+    def monotonic(self) -> float:
+        return self._kafka.loop.time()
+
+    def time(self) -> float:
+        return self._kafka.now_ms / 1000
+
+    def time_ns(self) -> int:
+        return self._kafka.now_ms * 1_000_000

@@ -1,0 +1,207 @@
+"""A whole deployment on simulated servers: services that start as in production, and commands that run unchanged.
+
+Only the clients of Kafka, the registry and Cassandra are replaced, and the clock. They are replaced in all modules of fluvial,
+so that the simulation does not depend on which module talks to a server.
+"""
+
+import asyncio
+import functools
+import importlib
+import pkgutil
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from functools import partial
+from types import ModuleType
+from typing import Any
+
+import pytest
+from cassandra import ConsistencyLevel
+from cassandra.concurrent import execute_concurrent_with_args
+from confluent_kafka import Consumer, Producer
+from confluent_kafka.admin import AdminClient
+
+import fluvial
+from fluvial.avro.registry import Registry
+from fluvial.cassandra import connect
+from fluvial.change.services import deployed_settings, wait_for_revision
+from fluvial.declare.graph import Catalog
+from fluvial.errors import CheckpointError, FluvialError
+from fluvial.provision.deployment import provision
+from fluvial.query.cells import execute_raw
+from fluvial.run.lifecycle import owns_process, run_apps
+from fluvial.run.sink import build_sink
+from fluvial.run.worker import build_worker
+from fluvial.settings import Settings
+from fluvial.sinks.app import Sink
+from fluvial.sinks.writer import CassandraWriter
+from fluvial.stream_apps.warm_up import warm_up
+from fluvial.stream_apps.worker import Worker
+from fluvial.testing.app import SimulatedApp
+from fluvial.testing.cassandra import ReplicaConditions
+from fluvial.testing.kafka import SimulatedPublisher
+from fluvial.testing.loop import NO_PROCESS, Process, Trace, current_process
+from fluvial.testing.memory import Deployment
+from fluvial.testing.simulation import (
+    KEYSPACE,
+    PARTITIONS,
+    REQUEST_SECONDS,
+    SINKS_GROUP,
+    WORKERS_GROUP,
+    Plan,
+    Service,
+    Simulation,
+)
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.publisher import Publisher
+from fluvial.transport.reading import LogReader
+from support.deployment import configured
+from support.simulated import blocking, cql_session, kafka_clients
+from support.simulated.cql import CqlCassandra
+
+MAX_STEPS = 1_000_000
+# How often a command may fail once the faults have ended: their effects last for a while.
+ATTEMPTS_WITHOUT_FAULTS = 3
+KILLED_COMMANDS = 0.3
+# A worker rightly stops if its declaration is not applied yet, or if it has missed a change while it was paused.
+REFUSALS = ("has changed since the last checkpoint", "in the deployment that this worker has read")
+
+
+class DeployedApp(SimulatedApp):
+    """Adds what `run_apps` and `fluvial apply` need of an app."""
+
+    def __init__(self, *arguments: Any, topics: Any, **options: Any) -> None:
+        super().__init__(current_process(), *arguments, topics=topics, **options)
+        self.batch_topics = topics
+        self.batch_topic_names = [topic.name for topic in topics]
+
+    async def stop(self) -> None:
+        self.stopping.set()
+
+
+class SimulatedDeployment(Simulation):
+    """Subclasses implement `operate`. A process that starts reads the declarations that are then in ``catalog``."""
+
+    def __init__(self, plan: Plan, catalog: Catalog, topic: str, trace: Trace, **options: Any) -> None:
+        super().__init__(plan, Deployment(catalog), topic, (), trace=trace, **options)
+        self.loop._max_steps = MAX_STEPS
+        self.catalog = catalog
+        self.settings = Settings(
+            kafka={"partitions": PARTITIONS},
+            cassandra={"keyspace": KEYSPACE, "request_timeout_seconds": REQUEST_SECONDS},
+            worker={"group": WORKERS_GROUP, "shipped": False, "checkpoint_seconds": plan.checkpoint_seconds},
+            sink={"group": SINKS_GROUP, "rows_per_batch": plan.rows_per_batch},
+        )
+        self.brokers = kafka_clients.Brokers(self.kafka, self.group, (WORKERS_GROUP, SINKS_GROUP))
+        self.registry = kafka_clients.SimulatedRegistry()
+        self.cassandra = CqlCassandra(self.loop, self.rng, ReplicaConditions(), (), ConsistencyLevel.LOCAL_QUORUM)
+        with self._simulated_clients():
+            provision(self.settings.kafka, self.settings.registry, self.settings.cassandra, WORKERS_GROUP, catalog)
+        self.cassandra.conditions = plan.replica_conditions
+
+    def run(self) -> None:
+        with self._simulated_clients():
+            super().run()
+
+    async def run_command(self, name: str, command: Callable[[], Any]) -> None:
+        """Run a blocking function in a process that may be killed. Repeat it until it succeeds, as an operator would."""
+        attempts_left = ATTEMPTS_WITHOUT_FAULTS
+        while attempts_left:
+            attempts_left -= self.faults_ended
+            process = Process(self.loop, f"{name}#{len(self.processes)}")
+            self.processes.append(process)
+            self.trace.note(f"{process.name} starts")
+            process.start(partial(self._run_to_end, process, command))
+            if self.plan.faults and not self.faults_ended and self.rng.random() < KILLED_COMMANDS:
+                self.loop.call_later(self.rng.expovariate(1 / 8), process.kill, context=NO_PROCESS)
+            error = await process.ended
+            self.trace.note(f"{process.name} ends with {error!r}")
+            if isinstance(error, SystemExit):
+                return
+            if error is not None and not isinstance(error, FluvialError):
+                self.unexpected_exits.append(f"{process.name}: {''.join(traceback.format_exception(error))}")
+                return
+            await asyncio.sleep(self.rng.uniform(1, 10))
+        self.unexpected_exits.append(f"{name} still fails without faults: {error!r}")
+
+    async def _run_to_end(self, process: Process, command: Callable[[], Any]) -> None:
+        await blocking.run_blocking(command)
+        process.kill(SystemExit(0))
+
+    async def _worker(self, service: Service, process: Process) -> None:
+        def build_apps(settings: Settings, catalog: Catalog) -> list[Any]:
+            worker = build_worker(settings, catalog, self.registry)
+            self._workers.append((process, service.generation, worker))
+            return [worker.app]
+
+        await self._serve(service, build_apps)
+
+    async def _sink(self, service: Service, process: Process) -> None:
+        await self._serve(service, lambda settings, catalog: build_sink(settings, catalog, self.registry).apps)
+
+    async def _serve(self, service: Service, build_apps: Callable[[Settings, Catalog], list[Any]]) -> None:
+        """Do what `run_deployed` does, except that the supervisor starts the service again."""
+        settings = configured(self.settings, **{service.kind: {"instance_id": self._instance_id(service)}})
+        deployment = read_deployment(settings)
+        try:
+            narrowed = deployed_settings(settings, self.catalog, deployment)
+            apps = build_apps(narrowed, self.catalog) if narrowed else []
+        except FluvialError as error:  # a server is down, or a changed declaration is not applied yet
+            self.trace.note(f"{service.name} refuses to start: {error}")
+            return
+        service.app = apps[0] if apps else None
+        try:
+            await run_apps(apps, wait_for_revision(settings, deployment.revision))
+        except CheckpointError as error:
+            if not any(refusal in error.message for refusal in REFUSALS):
+                raise
+            self.trace.note(f"{service.name} stops: {error}")
+
+    def _new_app(self, *arguments: Any, **options: Any) -> DeployedApp:
+        app = DeployedApp(self.kafka, self.group, self.fetching, *arguments, **options)
+        app.topic_ids = dict(self.brokers.topic_ids)
+        return app
+
+    def _new_publisher(self, settings: Any, *, gapless: bool = False, linger_ms: int = 0) -> SimulatedPublisher:
+        return SimulatedPublisher(self.kafka, current_process(), gapless=gapless)
+
+    @contextmanager
+    def _simulated_clients(self) -> Iterator[None]:
+        replacements = {
+            AdminClient: partial(kafka_clients.SimulatedAdmin, self.brokers),
+            Consumer: partial(kafka_clients.SimulatedConsumer, self.brokers),
+            Producer: partial(kafka_clients.SimulatedProducer, self.brokers),
+            LogReader: partial(kafka_clients.SimulatedLogReader, self.brokers, self.fetching),
+            Publisher: self._new_publisher,
+            Registry: lambda settings: self.registry,
+            connect: partial(cql_session.CqlSession, self.cassandra),
+            execute_raw: cql_session.execute_raw,
+            execute_concurrent_with_args: cql_session.execute_concurrent_with_args,
+            CassandraWriter: partial(CassandraWriter, clock=self.loop.time, rng=self.rng),
+            time: blocking.VirtualTime(self.kafka),
+            owns_process: lambda: False,
+            warm_up: lambda *arguments: None,
+        }
+        clients = replace(self._clients(None), app=self._new_app, publisher=self._new_publisher)
+        with pytest.MonkeyPatch.context() as patch:
+            for original, replacement in replacements.items():
+                for module, name in _find_references(original):
+                    patch.setattr(module, name, replacement)
+            for service in (Worker, Sink):
+                patch.setitem(service.__init__.__kwdefaults__, "clients", clients)
+            patch.setattr(asyncio, "run", blocking.wait_for)
+            yield
+
+
+@functools.cache
+def _find_references(original: Any) -> list[tuple[ModuleType, str]]:
+    return [(module, name) for module in _import_all() for name, value in vars(module).items() if value is original]
+
+
+@functools.cache
+def _import_all() -> list[ModuleType]:
+    """A module that is first imported during a run would get real clients, or keep the simulated ones."""
+    names = [module.name for module in pkgutil.walk_packages(fluvial.__path__, "fluvial.")]
+    return [importlib.import_module(name) for name in names if name != "fluvial.__main__"]

@@ -1,0 +1,295 @@
+"""The clients with which commands use Kafka and the schema registry, for the simulated ones."""
+
+import asyncio
+import itertools
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from types import SimpleNamespace
+
+from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException, TopicPartition
+from confluent_kafka.admin import OffsetSpec
+from faust.types import TP
+
+from fluvial.avro.registry import COMPATIBILITY
+from fluvial.errors import SchemaError, TransportError
+from fluvial.testing.app import FetchConditions
+from fluvial.testing.kafka import Group, Log, SimulatedKafka
+from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.messages import PlainRecord, columns_of
+from support.simulated import blocking
+
+
+class Brokers:
+    """What all clients share: the logs, the consumer groups, and the topics that exist."""
+
+    def __init__(self, kafka: SimulatedKafka, group: Callable[[str], Group], group_names: tuple[str, ...]) -> None:
+        self.kafka = kafka
+        self.group = group
+        self.topic_ids: dict[str, str] = {}
+        self.configs: dict[str, dict[str, str]] = {}
+        self._group_names = group_names
+        self._numbers = itertools.count(1)
+
+    def create(self, topic: str, partitions: int, config: dict[str, str]) -> None:
+        self.kafka.create(topic, partitions)
+        self.topic_ids[topic] = f"id-{next(self._numbers)}"
+        self.configs[topic] = config
+        for name in self._group_names:
+            self.group(name).partitions[topic] = partitions
+
+    def delete(self, topic: str) -> None:
+        """Requests in transit still find logs, but their records are gone when the topic is created again."""
+        del self.topic_ids[topic]
+        for group in map(self.group, self._group_names):
+            group.committed = {tp: offset for tp, offset in group.committed.items() if tp.topic != topic}
+
+    def log(self, topic: str, partition: int) -> Log:
+        return self.kafka.topics[topic][partition]
+
+    def draw_delay(self) -> float:
+        """Return the seconds until a request is answered."""
+        return max(self.kafka.stalled_until - self.kafka.loop.time(), 0.0) + self.kafka.latency() / 4
+
+    def wait_for_answer(self) -> None:
+        blocking.sleep(self.draw_delay())
+
+
+class SimulatedAdmin:
+    """Replaces confluent-kafka's `AdminClient`."""
+
+    def __init__(self, brokers: Brokers, config) -> None:
+        self._brokers = brokers
+
+    def list_topics(self, topic=None, timeout=None):
+        self._brokers.wait_for_answer()
+        return SimpleNamespace(topics={name: self._describe(name) for name in self._brokers.topic_ids})
+
+    def describe_topics(self, topics, **options):
+        return self._answer_each(topics.topic_names, self._describe)
+
+    def create_topics(self, topics, **options):
+        by_name = {topic.topic: topic for topic in topics}
+        return self._answer_each(
+            by_name, lambda name: self._brokers.create(name, by_name[name].num_partitions, by_name[name].config)
+        )
+
+    def delete_topics(self, topics, **options):
+        return self._answer_each(topics, self._brokers.delete)
+
+    def describe_configs(self, resources, **options):
+        def describe(resource):
+            return {name: SimpleNamespace(value=value) for name, value in self._brokers.configs[resource.name].items()}
+
+        return self._answer_each(resources, describe)
+
+    def describe_consumer_groups(self, groups, **options):
+        def describe(group):
+            members = self._brokers.group(group).members
+            return SimpleNamespace(members=[SimpleNamespace(member_id=name, host=name) for name in members])
+
+        return self._answer_each(groups, describe)
+
+    def list_offsets(self, specs, **options):
+        return self._answer_each(specs, lambda place: self._find_offset(place, specs[place]))
+
+    def _find_offset(self, place, spec):
+        self._describe(place.topic)
+        log = self._brokers.log(place.topic, place.partition)
+        none = SimpleNamespace(offset=-1, timestamp=-1)
+        if spec is OffsetSpec.earliest():
+            return SimpleNamespace(offset=0, timestamp=-1)
+        if spec is OffsetSpec.latest():
+            return SimpleNamespace(offset=log.end, timestamp=-1)
+        if spec is OffsetSpec.max_timestamp():
+            return max(log.records, key=lambda record: record.timestamp, default=none)
+        return next((record for record in log.records if record.timestamp >= spec.timestamp), none)
+
+    def _describe(self, topic):
+        if topic not in self._brokers.topic_ids:
+            raise KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
+        partitions = dict.fromkeys(range(len(self._brokers.kafka.topics[topic])), SimpleNamespace(replicas=[1]))
+        return SimpleNamespace(topic_id=self._brokers.topic_ids[topic], partitions=partitions)
+
+    def _answer_each(self, subjects, answer):
+        self._brokers.wait_for_answer()
+        futures = {subject: Future() for subject in subjects}
+        for subject, future in futures.items():
+            try:
+                future.set_result(answer(subject))
+            except KafkaException as error:
+                future.set_exception(error)
+        return futures
+
+
+class SimulatedConsumer:
+    """Replaces confluent-kafka's `Consumer`, outside of a group. It reads what the partitions have when they are assigned."""
+
+    def __init__(self, brokers: Brokers, config) -> None:
+        self._brokers = brokers
+        self._group = config["group.id"]
+        self._messages = iter(())
+        self.list_topics = SimulatedAdmin(brokers, config).list_topics
+
+    def assign(self, places):
+        self._brokers.wait_for_answer()
+        messages = []
+        for place in places:
+            log = self._brokers.log(place.topic, place.partition)
+            messages += [_Message(place.partition, record) for record in log.records if record.offset >= place.offset]
+            end = PlainRecord(log.end, 0, None, None)
+            messages.append(_Message(place.partition, end, KafkaError(KafkaError._PARTITION_EOF)))
+        self._messages = iter(messages)
+
+    def consume(self, count, timeout):
+        return list(itertools.islice(self._messages, count))
+
+    def poll(self, timeout):
+        return next(self._messages, None)
+
+    def committed(self, places, timeout):
+        self._brokers.wait_for_answer()
+        offsets = self._brokers.group(self._group).committed
+        partitions = [TP(place.topic, place.partition) for place in places]
+        return [TopicPartition(*tp, offsets.get(tp, OFFSET_INVALID)) for tp in partitions]
+
+    def unassign(self):
+        self._messages = iter(())
+
+    close = unassign
+
+
+class _Message:
+    def __init__(self, partition: int, record: PlainRecord, error: KafkaError | None = None) -> None:
+        self._partition = partition
+        self._record = record
+        self._error = error
+
+    def error(self):
+        return self._error
+
+    def partition(self):
+        return self._partition
+
+    def offset(self):
+        return self._record.offset
+
+    def timestamp(self):
+        return 0, self._record.timestamp
+
+    def key(self):
+        return self._record.key
+
+    def value(self):
+        return self._record.value
+
+    def headers(self):
+        return self._record.headers
+
+
+class SimulatedProducer:
+    """Replaces confluent-kafka's `Producer`. A record may be lost, or be stored without an acknowledgement."""
+
+    def __init__(self, brokers: Brokers, config) -> None:
+        self._brokers = brokers
+        self._queue = []
+
+    def produce(self, topic, value, key, *, partition, on_delivery):
+        if partition < 0:
+            partition = self._brokers.kafka.partition_of(topic, key)
+        self._queue.append((topic, partition, PlainRecord(-1, 0, key, value), on_delivery))
+
+    def flush(self, timeout):
+        kafka = self._brokers.kafka
+        self._brokers.wait_for_answer()
+        while self._queue:
+            topic, partition, record, on_delivery = self._queue.pop(0)
+            is_lost = kafka.rng.random() < kafka.conditions.delivery_lost
+            if not is_lost:
+                kafka.append(topic, partition, [record])
+            has_failed = is_lost or kafka.rng.random() < kafka.conditions.delivery_unanswered
+            on_delivery(KafkaError(KafkaError._MSG_TIMED_OUT) if has_failed else None, None)
+        self._brokers.wait_for_answer()
+        return 0
+
+
+class SimulatedLogReader:
+    """Replaces `LogReader`. Requests fail as often as deliveries."""
+
+    def __init__(self, brokers: Brokers, fetching: FetchConditions, settings, topics, **options) -> None:
+        self._brokers = brokers
+        self._fetching = fetching
+        self._positions = {}
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *error):
+        self._positions = {}
+
+    async def bounds(self, places):
+        await self._request()
+        return {tuple(place): self._brokers.kafka.bounds(*place) for place in places}
+
+    def start(self, positions):
+        self._positions = dict(positions)
+
+    def stop(self, place):
+        self._positions.pop(place, None)
+
+    async def fetch(self, seconds, places=()):
+        await self._request()
+        readable = sorted(place for place in self._positions if not places or place in places)
+        batches = [self._fetch(*place) for place in readable if self._positions[place] < self._brokers.log(*place).end]
+        if not batches:
+            await asyncio.sleep(min(seconds, 1.0))
+        return batches
+
+    def _fetch(self, topic, partition):
+        first = self._positions[topic, partition]
+        records, end = self._brokers.kafka.fetch(topic, partition, first, 4 * self._fetching.max_records)
+        self._positions[topic, partition] = end
+        read_columns = partial(columns_of, topic, partition, records, end)
+        log_end = self._brokers.log(topic, partition).end
+        return FetchedBatch(topic, partition, first, end, len(records), read_columns, log_end=log_end)
+
+    async def _request(self):
+        kafka = self._brokers.kafka
+        await asyncio.sleep(self._brokers.draw_delay())
+        if kafka.rng.random() < kafka.conditions.delivery_lost:
+            raise TransportError("Kafka does not answer", hint="this is a simulated fault")
+
+
+class SimulatedRegistry:
+    """Replaces `Registry`. It accepts every schema."""
+
+    def __init__(self) -> None:
+        self._versions = []
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *error):
+        pass
+
+    def by_id(self, schema_id):
+        return self._versions[schema_id - 1][1]
+
+    def registered_id(self, subject, schema):
+        return self._versions.index((subject, schema)) + 1 if (subject, schema) in self._versions else None
+
+    def schema_id(self, subject, schema):
+        if (schema_id := self.registered_id(subject, schema)) is None:
+            raise SchemaError(f"the schema of {subject} is not registered", hint="run `fluvial apply`")
+        return schema_id
+
+    def register(self, subject, schema):
+        if self.registered_id(subject, schema) is None:
+            self._versions.append((subject, dict(schema)))
+        return self.schema_id(subject, schema)
+
+    def compatibility(self, subject):
+        return COMPATIBILITY
+
+    def set_compatibility(self, subject, level=COMPATIBILITY):
+        pass
