@@ -1,4 +1,4 @@
-"""`make upgrade`: it installs the old version from the repository's history, which takes minutes."""
+"""`make upgrade`: it installs the released versions from the repository's history, which takes minutes."""
 
 import os
 import sys
@@ -17,11 +17,12 @@ from releases import other_release
 
 pytestmark = [pytest.mark.faults, pytest.mark.integration]
 
-# The last commit of version 0.1.
-OLD_VERSION = os.environ.get("FROM") or "2a48da6"
+# The last commits of versions 0.1 and 0.2.
+RELEASES = [os.environ["FROM"]] if os.environ.get("FROM") else ["2a48da6", "2e3831ee"]
 SIZE = Size(history=300, hours=30, seconds=4.0, kills=0, workers=2, partitions=2, converge_seconds=300.0)
 
 
-def test_tables_equal_sql_after_an_upgrade(cluster_settings: Settings) -> None:
-    old_program: Path = other_release(OLD_VERSION, RECORD.parent, print).commands / "fluvial"
+@pytest.mark.parametrize("release", RELEASES)
+def test_tables_equal_sql_after_an_upgrade(release: str, cluster_settings: Settings) -> None:
+    old_program: Path = other_release(release, RECORD.parent, print).commands / "fluvial"
     UpgradeTrial(SIZE, SEED, cluster_settings, RECORD.parent / "faults", old_program).run().require_invariants()

@@ -1,6 +1,7 @@
-"""Upgrade a running deployment of version 0.1 as docs/upgrading.md describes, while events keep arriving."""
+"""Upgrade a running deployment of a released version as docs/upgrading.md describes, while events keep arriving."""
 
 import random
+import re
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path
@@ -23,11 +24,13 @@ OLD_RULES = "\n".join(line for line in RULES.splitlines() if "hashtag_authors" n
 class UpgradeTrial(ConvergenceTrial):
     """``old_program`` is the command `fluvial` of the old version."""
 
-    ROW, TITLE = 29, "upgrade of a running deployment of version 0.1"
+    ROW, TITLE = 29, "upgrade of a running deployment"
 
     def __init__(self, size: Size, seed: int, settings: Settings, folder: Path, old_program: Path) -> None:
         super().__init__(size, seed, settings, folder)
         self._old_program = old_program
+        self._is_version_0_1 = " 0.1." in subprocess.check_output([old_program, "--version"], text=True)
+        self._old_log_lengths: dict[str, int] = {}
 
     def run_phases(self, stack: ExitStack) -> None:
         """Let the old version compute rows, upgrade it, and send late events for these rows. All tables must equal SQL."""
@@ -39,6 +42,7 @@ class UpgradeTrial(ConvergenceTrial):
         for names in (["sink"], self.workers, ["ticker"]):
             for name in names:
                 self.stop(name)
+                self._old_log_lengths[name] = len((self.folder / f"{name}.log").read_text())
             for name in names:
                 self._start_service(name)
         old_traffic.stop()
@@ -50,7 +54,7 @@ class UpgradeTrial(ConvergenceTrial):
         self._require_convergence(events, expected_tables(events))
 
     def _run_old_version(self, stack: ExitStack) -> PlainProducer:
-        """Its events are in order and have no duplicates, because it neither repairs rows nor has identities in site_day."""
+        """Its events are in order and have no duplicates, because version 0.1 neither repairs nor has identities in site_day."""
         rules = self.folder / "rules.py"
         rules.write_text(OLD_RULES)
         settings = configured(self.settings, worker={"declarations": str(rules)})
@@ -83,5 +87,14 @@ class UpgradeTrial(ConvergenceTrial):
         for pipeline in ("sensor_minute", "sensor_hour", "site_day", "author_sessions", "hashtag_minute"):
             if f": {pipeline} has no checkpoint" in logs:
                 self.add_violation(f"{pipeline} has not continued from its checkpoint")
-        if "sensor_latest has no checkpoint" not in logs:
+        lacks_latest = "sensor_latest has no checkpoint" in logs
+        if self._is_version_0_1 and not lacks_latest:
             self.add_violation("no worker has restored a checkpoint that lacks the new pipelines")
+        if not self._is_version_0_1 and lacks_latest:
+            self.add_violation("sensor_latest has not continued from its checkpoint")
+        new_logs = "".join(
+            (self.folder / f"{name}.log").read_text()[self._old_log_lengths[name] :] for name in self.workers
+        )
+        starts = re.findall(r"iot\.readings: reading (.*)", new_logs)
+        if not starts or any(re.search(r"from 0\b", offsets) for offsets in starts):
+            self.add_violation(f"the new workers have not continued after the old ones: {starts}")
