@@ -13,7 +13,7 @@ PROCESSES ?= 5
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
@@ -68,13 +68,20 @@ $(VENV)/.compiled: $(VENV)/.wheel
 	$(BIN)/fluvial compile & $(BIN)/pytest -qq --collect-only >/dev/null; $(BIN)/pytest -qq $(OTHER_KERNELS) >/dev/null; wait
 	@touch $@
 
-test: $(VENV)/.compiled ## all tests; they start their own servers. PROCESSES=1: one by one
-	$(BIN)/pytest -n $(PROCESSES)
+test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one
+	@echo "The tests take about 10 minutes on two cores, and the first run 2 more to install and compile."
+	@$(MAKE) --no-print-directory $(VENV)/.compiled
+	$(BIN)/pytest -n $(PROCESSES) --suite default --durations-folder build/durations/$@
 
-unit: $(VENV)/.wheel ## quick tests without servers, with few random examples
-	$(BIN)/pytest -q -n 3 -m 'not slow and not soak' --hypothesis-profile quick tests/unit tests/contract
+test-extended: ## what CI runs besides `make test`: further clusters, fault trials, examples and random cases
+	@echo "The extended tests take about 15 minutes on two cores."
+	@$(MAKE) --no-print-directory $(VENV)/.compiled
+	$(BIN)/pytest -n $(PROCESSES) --suite extended --hypothesis-profile extended --durations-folder build/durations/$@
 
-integration: $(VENV)/.wheel ## tests with real servers
+unit: $(VENV)/.wheel ## for the edit loop: no servers, few random examples, under two minutes
+	$(BIN)/pytest -q -n 3 --suite unit --hypothesis-profile quick --durations-folder build/durations/$@ tests/unit tests/contract
+
+integration: $(VENV)/.wheel ## the part of `make test` that uses real servers
 	$(BIN)/pytest -q tests/integration tests/faults
 
 soak: $(VENV)/.wheel ## long trials with new seeds: MINUTES=60; failures are stored and become part of `make test`
@@ -83,7 +90,7 @@ soak: $(VENV)/.wheel ## long trials with new seeds: MINUTES=60; failures are sto
 endurance: $(VENV)/.wheel ## one deployment on three brokers and nodes, under load and faults: MINUTES=120 SEED=17
 	MINUTES=$(MINUTES) SEED=$(SEED) $(BIN)/pytest -q -s tests/faults/endurance.py
 
-upgrade: $(VENV)/.wheel ## upgrade a running deployment of version 0.1: FROM=revision or path
+upgrade: $(VENV)/.wheel ## upgrade a running deployment of each release: FROM=revision or path
 	FROM=$(FROM) $(BIN)/pytest -q -s tests/faults/upgrade.py
 
 faults: $(VENV)/.wheel ## fault injection with a report: TRIALS=20 or MINUTES=60, ROW=4 SEED=17

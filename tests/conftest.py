@@ -30,12 +30,19 @@ signal.signal(signal.SIGTERM, signal.default_int_handler)
 # Hypothesis uses the same examples in each run, so that a new failure is caused by a change; `make soak` tries new ones.
 # No deadline: the first example may compile a kernel, and the machine may be busy.
 _OPTIONS = {"deadline": None, "suppress_health_check": list(hypothesis.HealthCheck)}
-hypothesis.settings.register_profile("fixed", derandomize=True, max_examples=50, **_OPTIONS)
+hypothesis.settings.register_profile("fixed", derandomize=True, max_examples=15, **_OPTIONS)
+hypothesis.settings.register_profile("extended", derandomize=True, max_examples=50, **_OPTIONS)
 hypothesis.settings.register_profile("quick", derandomize=True, max_examples=5, **_OPTIONS)
 hypothesis.settings.register_profile("fresh", print_blob=True, max_examples=500, **_OPTIONS)
 hypothesis.settings.load_profile("fixed")
 
 
+def pytest_collection() -> None:
+    """Imports create many objects, and hardly any garbage."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Exclude all modules and tests from garbage collections, which would check them again and again."""
     gc.freeze()
+    gc.enable()

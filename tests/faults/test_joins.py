@@ -24,7 +24,7 @@ from support.sql import differences
 from support.trials.processes import Processes
 from support.trials.report import SEED
 
-pytestmark = [pytest.mark.faults, pytest.mark.integration]
+pytestmark = [pytest.mark.extended, pytest.mark.faults, pytest.mark.integration]
 
 PARTITIONS = {ORDERS.name: 2, PAYMENTS.name: 3}
 PATIENCE_SECONDS = 240

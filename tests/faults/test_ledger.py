@@ -10,6 +10,7 @@ from support.trials.devices import DeviceTrial
 from support.trials.report import SEED
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.integration,
     pytest.mark.faults,
     # Faust passes its loop to aiokafka, which warns about that.

@@ -12,7 +12,7 @@ from support.deployment import separate_deployment
 from support.lookups import DeployedLookup
 from support.trials.report import SEED
 
-pytestmark = [pytest.mark.faults, pytest.mark.integration]
+pytestmark = [pytest.mark.extended, pytest.mark.faults, pytest.mark.integration]
 
 KILLED_WITHIN_SECONDS = 180
 

@@ -9,7 +9,7 @@ from support.trials.load import Shape
 from support.trials.report import SEED
 from support.trials.trial import PipelineTrial, Scenario
 
-pytestmark = [pytest.mark.faults, pytest.mark.integration]
+pytestmark = [pytest.mark.extended, pytest.mark.faults, pytest.mark.integration]
 
 
 def wait_for_kills(t: PipelineTrial) -> None:

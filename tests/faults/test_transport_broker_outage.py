@@ -24,6 +24,7 @@ from support.batch_worker import exit_status, log_of, worker
 from support.transport import app_for, committed, eventually, fresh_topic, group_id, produce, running
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.integration,
     pytest.mark.faults,
     # Faust passes its loop to aiokafka, which warns about that.

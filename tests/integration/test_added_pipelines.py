@@ -15,7 +15,7 @@ from support.real_data import microclimate
 from support.sql import differences, query, table_sql
 from support.waiting import until
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
 RUNNING = """
 from datetime import timedelta

@@ -175,6 +175,7 @@ def test_added_aggregates_and_another_window_keep_late_events_and_leave_no_old_r
     site.run("audit", "--recompute")
 
 
+@pytest.mark.extended
 def test_windows_that_lack_deleted_events_keep_their_rows_until_the_archive_has_them(site: Site) -> None:
     site.produce(range(47))
     cut = site.end_offsets()
@@ -210,7 +211,7 @@ def test_windows_that_lack_deleted_events_keep_their_rows_until_the_archive_has_
     assert {row["generation"] for row in site.rows("fine")} == {6}
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_no_reader_sees_an_incomplete_row_while_running_services_rebuild_everything(site: Site) -> None:
     def has_all_events() -> bool:
         totals = [sum(row.total for row in session.execute(f"SELECT total FROM {t}")) for t in ("fine", "hours")]
@@ -232,7 +233,7 @@ def test_no_reader_sees_an_incomplete_row_while_running_services_rebuild_everyth
     assert {row["generation"] for table in ("fine", "hours") for row in site.rows(table)} == {1}
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_alerts_follow_from_the_new_windows_and_not_from_old_rows(site: Site) -> None:
     site.declare(bounds=(150,), pipelines="FINE,")
     site.run("init")
@@ -245,7 +246,7 @@ def test_alerts_follow_from_the_new_windows_and_not_from_old_rows(site: Site) ->
     site.run("alerts", "check", "--from", iso_from_ms(START))
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_old_and_new_windows_meet_without_overlap_where_the_log_begins(site: Site) -> None:
     site.declare(minutes=15)
     site.produce(range(47))
@@ -261,6 +262,7 @@ def test_old_and_new_windows_meet_without_overlap_where_the_log_begins(site: Sit
     assert site.differences("hours", 60) == []
 
 
+@pytest.mark.extended
 def test_no_rebuild_undoes_a_replay_if_nothing_is_repaired(site: Site) -> None:
     site.declare(pipelines="FINE,")
     site.configure(repair=False)
@@ -283,7 +285,7 @@ def test_no_rebuild_undoes_a_replay_if_nothing_is_repaired(site: Site) -> None:
     assert site.differences("fine", 5, "sensor_id", more=", max(value) AS peak") == []
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_replays_of_sessions_are_repeated_after_a_confirmation(site: Site) -> None:
     site.declare(pipelines="VISITS,")
     site.configure(repair=False)
@@ -297,7 +299,7 @@ def test_replays_of_sessions_are_repeated_after_a_confirmation(site: Site) -> No
     assert [row["count"] for row in site.rows("visits") if row["sensor_id"] == "a"] == [3, 1]
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_key_filter_rule_and_columns_can_change_and_pipelines_can_go_and_return(site: Site) -> None:
     site.declare(bounds=(200,), more=ADDED)
     site.run("apply")
@@ -330,7 +332,7 @@ def test_key_filter_rule_and_columns_can_change_and_pipelines_can_go_and_return(
     assert site.plan() == {}
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_erased_events_do_not_return(site: Site) -> None:
     site.produce(range(60))
     site.close_windows(200)
@@ -341,7 +343,7 @@ def test_erased_events_do_not_return(site: Site) -> None:
     site.run("audit", "--recompute")
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_lost_table_recreated_topic_and_added_partitions_are_recovered(site: Site) -> None:
     site.produce(range(60))
     site.close_windows(62)
@@ -367,7 +369,7 @@ def test_lost_table_recreated_topic_and_added_partitions_are_recovered(site: Sit
     assert site.differences("fine", 5, "sensor_id") == []
 
 
-@pytest.mark.soak
+@pytest.mark.extended
 def test_running_services_follow_a_change_and_outdated_ones_continue_with_the_rest(site: Site) -> None:
     def has_hours(table: str, hours: int) -> bool:
         return len({row["window_start"] // HOUR for row in site.rows(table) if row["final"]}) == hours

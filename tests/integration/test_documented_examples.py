@@ -15,7 +15,7 @@ PAGES = (*ROOT.glob("docs/**/first-steps.md"), ROOT / "README.md")
 # The pages share their servers and events, so these commands only run for the first page that has them.
 SHARED = ("fluvial up", "fluvial down", "fluvial simulate ")
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
 
 def test_commands_print_the_documented_output(tmp_path: Path) -> None:

@@ -83,6 +83,7 @@ def jetstream(commits: list[dict[str, Any]], faults: list[tuple[int, FeedFault]]
         loop.close()
 
 
+@pytest.mark.extended
 def test_feed_on_another_machine_resumes_after_a_kill(cluster_settings: Settings, tmp_path: Path) -> None:
     s = cluster_settings
     provision(s.kafka, s.registry, s.cassandra, s.worker.group, load_catalog(s))

@@ -134,6 +134,7 @@ def test_acknowledged_events_are_in_kafka_after_the_gateway_is_killed(
     assert len(stored) == len(set(stored))  # nothing was sent twice
 
 
+@pytest.mark.extended
 def test_client_delivers_everything_in_order_despite_a_killed_gateway(
     gateway: GatewayProcess, key: str, sensor: Sensor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch,
 ) -> None:  # fmt: skip

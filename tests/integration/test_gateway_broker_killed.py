@@ -22,7 +22,7 @@ from support.logged_sensors import READINGS as TOPIC
 from support.transport import ends
 
 # ruff: noqa: ASYNC110 — the tests wait for events in other processes
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
 EVENTS = f"/v1/topics/{TOPIC}/events"
 KEY = (("authorization", "Bearer all"),)

@@ -60,6 +60,7 @@ def accepted(gateway: GatewayProcess) -> float:
     return sum(float(line.split()[-1]) for line in lines if 'outcome="accepted"' in line)
 
 
+@pytest.mark.extended
 async def test_client_balances_over_two_gateways_and_loses_nothing_when_one_is_killed(
     gateways: list[GatewayProcess], cluster_settings: Settings
 ) -> None:

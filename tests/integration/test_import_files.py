@@ -141,6 +141,7 @@ def assert_windows_are_closed(found: dict[int, list[Record]], catalog: Catalog, 
         (microclimate, replace(MICROCLIMATE, melt=MICROCLIMATE_MEASURES)),
     ],
 )
+@pytest.mark.extended
 async def test_wide_csv_of_street_sensors_becomes_readings(
     file_of: Callable[[], Path], request_: ImportRequest, settings: Settings, target_topic: str, tmp_path: Path
 ) -> None:
@@ -196,6 +197,7 @@ async def test_lorawan_frames_become_readings_with_the_frame_counter(
 
 
 @pytest.mark.parametrize("file_of", [lambda: DATA / "edits.ndjson", wikipedia_edits])
+@pytest.mark.extended
 async def test_edits_become_posts_with_one_hashtag(
     file_of: Callable[[], Path], settings: Settings, target_topic: str, tmp_path: Path
 ) -> None:

@@ -24,6 +24,7 @@ from support.unreachable import closed_port
 from support.waiting import until
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.integration,
     pytest.mark.skipif(os.environ.get("FLUVIAL_TEST_SERVERS", "local") != "local", reason="tests local servers"),
 ]

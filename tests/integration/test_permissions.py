@@ -40,6 +40,7 @@ from support.ports import PORTS
 from support.waiting import until
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.integration,
     pytest.mark.skipif(os.environ.get("FLUVIAL_TEST_SERVERS", "local") != "local", reason="tests local servers"),
 ]

@@ -45,6 +45,7 @@ def test_the_bytes_are_a_reading():
 
 
 @pytest.mark.integration
+@pytest.mark.extended
 def test_java_and_librdkafka_publish_what_the_page_shows(kafka, topic, tmp_path):
     admin, config = admin_client(kafka), librdkafka_config(kafka)
     ensure_topics(admin, [TopicSpec(topic, 12, 1, {})])

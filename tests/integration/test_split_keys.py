@@ -160,6 +160,7 @@ def test_two_partitioners_are_named_and_the_replay_corrects_the_rows(site: Site)
     site.assert_all_is_well()
 
 
+@pytest.mark.extended
 def test_records_without_a_key_are_named_and_a_repartition_corrects_the_rows(site: Site) -> None:
     site.produce(range(0, 120, 10), [None])
     site.close_windows()
@@ -176,6 +177,7 @@ def test_records_without_a_key_are_named_and_a_repartition_corrects_the_rows(sit
     site.commands.run("audit", "minutes", "--recompute")
 
 
+@pytest.mark.extended
 def test_one_other_partitioner_for_all_producers_works_without_an_alarm(site: Site, tmp_path: Path) -> None:
     site.produce(range(0, 120, 10), ["consistent_random"])
     site.close_windows()

@@ -3,10 +3,13 @@
 import csv
 import re
 
+import pytest
 from playwright.sync_api import Page, Route, expect
 
 from support.chromium import OpenedPage
 from support.fake_rows import MARKUP
+
+pytestmark = pytest.mark.extended
 
 
 def open_fleet(opened: OpenedPage, parameters: str = "") -> Page:

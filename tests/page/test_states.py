@@ -5,6 +5,8 @@ from playwright.sync_api import Route, expect
 
 from support.chromium import OpenedPage
 
+pytestmark = pytest.mark.extended
+
 VIEWS = ("tables", "fleet", "alerts")
 SENSOR = "/?view=tables&table=sensor_minute&key=sensor-0007,temperature"
 PROBLEM = {

@@ -8,6 +8,8 @@ from support.fake_rows import MARKUP, pipeline_view
 from support.page_layout import low_contrast_texts, overflow_px
 from support.waiting import until
 
+pytestmark = pytest.mark.extended
+
 VIEWS = {
     "sensors": ("/?view=tables&table=sensor_minute&key=sensor-0007,temperature", ".readout tbody tr"),
     "sites": ("/?view=tables&table=site_day", ".parts tbody tr"),

@@ -7,12 +7,6 @@ from xdist.scheduler import LoadFileScheduling
 
 # Test files by the resource that they share.
 _SHARED_RESOURCES = {
-    # These publish to the shipped topics, and one of them compares all records there with the tables.
-    "the shipped topics": (
-        "integration/test_end_to_end.py", "integration/test_feed.py", "integration/test_gateway.py",
-        "integration/test_gateway_faults.py", "integration/test_gateway_foreign_clients.py",
-        "integration/test_gateway_mqtt.py", "integration/test_gateway_privacy.py",
-    ),
     # These stop the same broker.
     "own_broker": ("integration/test_gateway_broker_killed.py", "faults/test_transport_broker_outage.py"),
 }  # fmt: skip
@@ -29,15 +23,36 @@ class Scheduling(LoadFileScheduling):
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Scheduling:
-    """Use it for every ``pytest -n``: the tests of a file often share a fixture, and some files share topics."""
+    """Use it for every ``pytest -n``: the tests of a file often share a fixture."""
     config.option.loadscopereorder = False  # the order of files is deliberate: long ones start first
     return Scheduling(config, log)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--suite", choices=("unit", "default", "extended"), help="select the tests of a target of make")
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect tests marked ``soak`` unless the command names a test file or a marker."""
-    if config.option.markexpr or any(a.partition("::")[0].endswith(".py") for a in config.args):
+    """Select the tests of a suite. Without ``--suite``, a command that names a file or a marker gets all of its tests."""
+    suite = config.getoption("--suite")
+    if suite is None and (config.option.markexpr or any(a.partition("::")[0].endswith(".py") for a in config.args)):
         return
-    soak_tests = [item for item in items if item.get_closest_marker("soak")]
-    config.hook.pytest_deselected(items=soak_tests)
-    items[:] = [item for item in items if item not in soak_tests]
+    deselected = {item for item in items if (suite or "default") not in find_suites(item)}
+    config.hook.pytest_deselected(items=list(deselected))
+    items[:] = [item for item in items if item not in deselected]
+
+
+def find_suites(item: pytest.Item) -> set[str]:
+    """Return the suites that run a test. CI runs "default" and "extended", and so everything that is not marked ``soak``."""
+    markers = {marker.name for marker in item.iter_markers()}
+    if "soak" in markers:
+        return set()
+    if "extended" in markers:
+        return {"extended"}
+    suites = {"default"}
+    if not markers & {"slow", "integration"}:
+        suites.add("unit")
+    # With more examples. By module, because some tests apply `given` to an inner function.
+    if hasattr(item.module, "given"):
+        suites.add("extended")
+    return suites

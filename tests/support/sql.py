@@ -3,6 +3,7 @@
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
+from functools import cache
 from typing import Any
 
 import duckdb
@@ -25,9 +26,15 @@ AGGREGATES = {
 SUM_ERROR, DISTINCT_ERROR = 1e-9, 0.05
 
 
+@cache
+def _database() -> duckdb.DuckDBPyConnection:
+    """Opening a database takes longer than most statements. Each cursor has its own registered tables."""
+    return duckdb.connect(config={"threads": 1})
+
+
 def query(statement: str, **tables: Sequence[Row] | pa.Table) -> list[dict[str, Any]]:
     """Run a statement over tables of rows."""
-    with duckdb.connect(config={"threads": 1}) as connection:
+    with _database().cursor() as connection:
         for name, rows in tables.items():
             connection.register(name, rows if isinstance(rows, pa.Table) else pa.Table.from_pylist(list(rows)))
         cursor = connection.execute(statement)

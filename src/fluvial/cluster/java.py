@@ -33,6 +33,7 @@ QUICK_START = "-XX:TieredStopAtLevel=1" + (" -XX:+UseTransparentHugePages" if sy
 DISPOSABLE_DATA = (
     f"{QUICK_START} -Dcassandra.test.flush_local_schema_changes=false -Dcassandra.unsafesystem=true"
     " -Dcassandra.skip_sync=true -Dorg.apache.cassandra.disable_mbean_registration=true"
+    " -Dcassandra.approximate_time_precision_ms=50"  # by default, a thread wakes 500 times per second
 )
 
 

@@ -85,6 +85,7 @@ async def test_html_documentation_has_no_scripts_or_external_resources() -> None
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_responses_match_the_document(schema: Any) -> None:
     from support.openapi import API, Case, check_operations
 

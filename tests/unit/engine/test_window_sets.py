@@ -64,6 +64,7 @@ DAYS = replace(HOURS, window=Tumbling(24 * HOUR_MS), idle_timeout_ms=48 * HOUR_M
 @pytest.mark.parametrize("start", [-24 * HOUR_MS, 480_000 * HOUR_MS])
 @pytest.mark.parametrize("disorder", [1, 100, 1_000])
 @pytest.mark.parametrize("numbers", ["counter", "extremes", "values", "mixed", "texts"])
+@pytest.mark.slow
 def test_events_older_than_the_remembered_identities_are_late_and_no_duplicate_counts(start, disorder, numbers):
     rng, events = random.Random(disorder), []
     for i in range(4_000):

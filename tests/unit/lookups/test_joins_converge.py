@@ -72,6 +72,7 @@ def assert_equal_to_sql(pipeline: Pipeline, rows: Any, statement: str, **tables:
 
 # In the last two, a live session stays open after the repair of the event that has started it.
 @pytest.mark.parametrize(("window", "seed"), [*product(WINDOWS, SEEDS), ("session", 4), ("session", 10)])
+@pytest.mark.slow
 def test_keys_from_a_lookup(window: str, seed: int) -> None:
     pipelines = [
         totals("by_building", join=METERS, key="building", window=WINDOWS[window]),

@@ -304,6 +304,7 @@ def test_the_command_line_client(port, secured):
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_jdbc_lists_tables_and_columns_and_queries(secured, first_row, tmp_path):
     driver = read_lock((SUPPORT / "jdbc.lock").read_text())["jdbc"]
     url = f"jdbc:mysql://127.0.0.1:{secured[0]}/fluvial?sslMode=REQUIRED"

@@ -16,6 +16,7 @@ from fluvial.declare.topics import READINGS
 from fluvial.timestamps import ms_from_datetime
 from support.aggregates import MEASURES, measures, write_schema
 from support.repairs import SteppedWorker, assert_same_tables, in_order
+from support.seeds import split_seeds
 
 VISITS = Pipeline(READINGS, key="sensor_id", window=Session(10 * MINUTE_MS), lateness_ms=HOUR_MS, table="visits")
 HOURS = Pipeline(READINGS, key=("site", "sensor_id"), window=Tumbling(HOUR_MS), table="hours")
@@ -124,7 +125,7 @@ def test_rollups_get_no_previews_whose_rows_could_stay_without_a_final_one(rollu
     assert not any(map(previews_in, Catalog([Declaration(rollup)]).pipelines))
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seed", split_seeds(range(3), default=1))
 def test_open_rows_have_all_events_despite_disorder_and_failures(seed: int, tmp_path: Path) -> None:
     aggregates = {"n": Count(), "mean": Mean("temperature"), "levels": Distinct("humidity"), "used": Increase("total")}
     minutes = Pipeline(

@@ -25,6 +25,7 @@ def schema() -> Any:
     return schemathesis.openapi.from_asgi("/openapi.json", app)
 
 
+@pytest.mark.extended
 def test_responses_match_the_document(schema: Any) -> None:
     from support.openapi import GATEWAY, Case, check_operations
 

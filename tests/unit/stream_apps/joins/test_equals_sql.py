@@ -17,6 +17,7 @@ from fluvial.testing.memory import Deployment, MemoryWorker, lookups_in_memory
 from support import joins
 from support.joins import HOUR, ORDERS, PAYMENTS, START, declare, random_events, table_by_sql
 from support.repairs import SteppedWorker
+from support.seeds import split_seeds
 from support.sql import differences
 
 END = START + 72 * HOUR
@@ -45,7 +46,7 @@ def run_disturbed(rng, pipelines, orders, payments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", split_seeds(range(10), default=3))
 def test_tables_equal_sql_with_random_interleavings_and_restarts(seed, monkeypatch):
     rng = random.Random(seed)
     if seed % 2:  # the limits that a flood of late events reaches
@@ -66,7 +67,7 @@ def test_tables_equal_sql_with_random_interleavings_and_restarts(seed, monkeypat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", split_seeds(range(4), default=2))
 def test_tables_equal_sql_after_kills_zombies_and_rebalances(seed, caplog):
     caplog.set_level(logging.CRITICAL)
     rng = random.Random(seed)

@@ -36,6 +36,7 @@ from fluvial.stream_apps import shipped
 from support import sql
 from support.aggregates import MEASURES, Rises, measures, write_schema
 from support.repairs import SteppedWorker, assert_same_tables, in_order
+from support.seeds import split_seeds
 
 UNTIL_MS = 400 * DAY_MS
 WINDOWS = {
@@ -110,7 +111,7 @@ def test_tables_equal_sql_for_events_in_any_order_with_duplicates(seed: int) -> 
         assert sum(row["duplicates"] for row in rows) == 100 * len(list(pipeline.window.all_starts(0)))
 
 
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.slow), pytest.param(1, marks=pytest.mark.slow), 2])
+@pytest.mark.parametrize("seed", split_seeds([2, 0, 1], default=1, unit=0))
 @pytest.mark.parametrize("window", WINDOWS)
 def test_windows_converge_despite_failures(window: str, seed: int, tmp_path: Path) -> None:
     pipelines = [
@@ -164,14 +165,15 @@ def is_single(rows: Any) -> Any:
     return rows["events"] == 1
 
 
-@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.slow), pytest.param(2, marks=pytest.mark.slow), 3])
+@pytest.mark.parametrize("seed", split_seeds([3, 1, 2], default=1, unit=0))
 def test_corrections_reach_all_pipelines_downstream(seed: int, tmp_path: Path) -> None:
     declaration, events = Declaration(rollups(), write_schema(tmp_path)), disordered(seed)
 
     assert_same_tables(run_with_failures(declaration, events, seed, UNTIL_MS), in_order(declaration, events, UNTIL_MS))
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("seed", split_seeds(range(2), default=1))
+@pytest.mark.slow
 def test_shipped_tables_of_posts_converge(seed: int) -> None:
     rng = random.Random(seed)
     posts = [

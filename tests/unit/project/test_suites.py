@@ -1,0 +1,53 @@
+"""CI runs every test that is not marked for the soak, and each run records what its files cost."""
+
+import csv
+import re
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from support import durations
+from support.scheduling import find_suites
+
+ROOT = Path(__file__).parents[3]
+
+
+@pytest.mark.parametrize(
+    ("markers", "imports", "suites"),
+    [
+        ((), (), {"unit", "default"}),
+        ((), ("given",), {"unit", "default", "extended"}),
+        (("slow",), (), {"default"}),
+        (("integration",), (), {"default"}),
+        (("integration", "extended"), (), {"extended"}),
+        (("extended", "soak"), ("given",), set()),
+    ],
+)
+def test_markers_decide_the_suites(markers, imports, suites):
+    marks = [SimpleNamespace(name=name) for name in markers]
+    item = SimpleNamespace(iter_markers=lambda: marks, module=SimpleNamespace(**dict.fromkeys(imports)))
+
+    assert find_suites(item) == suites
+
+
+def test_ci_runs_both_suites():
+    targets = " ".join(re.findall(r"^make (.*)", (ROOT / ".ci" / "run").read_text(), re.MULTILINE)).split()
+
+    assert {"test", "test-extended"} <= set(targets)
+
+
+def test_costs_are_added_up_by_file(tmp_path, monkeypatch):
+    monkeypatch.setattr(durations, "measure_shared_servers", lambda: {"kafka": 3.0})
+    costs = durations.CostReport(tmp_path)
+    for nodeid in ("a.py::test", "b.py::test[1]", "b.py::test[2]"):
+        for when in ("setup", "call"):
+            costs.pytest_runtest_logreport(SimpleNamespace(nodeid=nodeid, when=when, duration=2.0, cpu_seconds=1.0))
+
+    costs.pytest_terminal_summary(None)
+
+    assert list(csv.reader((tmp_path / "files.csv").read_text().splitlines()))[1:] == [
+        ["b.py", "2", "8.00", "4.00"],
+        ["shared server kafka", "0", "0.00", "3.00"],
+        ["a.py", "1", "4.00", "2.00"],
+    ]
