@@ -144,6 +144,7 @@ def archive_service(kafka: KafkaSettings, topic: str, to: Path) -> Iterator[subp
             process.kill()
 
 
+@pytest.mark.extended
 async def test_killed_and_stopped_service_archives_every_record_once(kafka: KafkaSettings, tmp_path: Path) -> None:
     with fresh_topic(kafka, partitions=2) as topic:
         total, leftovers = 0, set()

@@ -222,6 +222,7 @@ def test_id_only_remains_where_the_command_says(deployment: Deployment) -> None:
     assert d.checkpoints_have(OTHER_SENSOR)
 
 
+@pytest.mark.extended
 def test_erase_and_rebuild_read_tables_with_many_expired_rows(deployment: Deployment) -> None:
     d, now = deployment, datetime.now(UTC)
     cells = (

@@ -143,6 +143,7 @@ async def _median_latency(gateway: GatewayProcess) -> float:
     return statistics.median(seconds)
 
 
+@pytest.mark.extended
 async def test_stopping_gateway_responds_to_accepted_batches_and_exits(
     gateways: list[GatewayProcess], cluster_settings: Settings
 ) -> None:

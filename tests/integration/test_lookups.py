@@ -44,6 +44,7 @@ def test_versions_are_replayed_archived_and_erased(cluster_settings: Settings, t
         assert sum(record.value() is None for record in records) == count > 0
 
 
+@pytest.mark.extended
 def test_new_field_rebuilds_the_pipelines_with_the_stored_versions(cluster_settings: Settings, tmp_path: Path) -> None:
     with separate_deployment(cluster_settings, "lookup_changes") as settings:
         deployed = DeployedLookup(settings, tmp_path, random.Random(2))

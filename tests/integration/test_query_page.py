@@ -30,7 +30,7 @@ NOON = int(datetime(2026, 3, 1, 12, tzinfo=UTC).timestamp() * 1000)
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 SENSORS = [f"sensor-{i:04}" for i in range(10)]
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
 
 @pytest.fixture(scope="module")

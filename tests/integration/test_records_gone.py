@@ -55,6 +55,7 @@ def commands(isolated: Deployment, folder: Path) -> Commands:
     )
 
 
+@pytest.mark.extended
 def test_worker_reports_deleted_records_and_skips_them_if_configured(kafka: KafkaSettings, tmp_path: Path) -> None:
     with isolated_pipeline(kafka, tmp_path) as isolated:
         group = isolated.settings.worker.group

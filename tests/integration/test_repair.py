@@ -177,6 +177,7 @@ def test_a_window_that_kafka_has_lost_keeps_its_row_unless_there_is_an_archive(s
     assert values(site.rows("hours", "lost")[at(4)]) == (22, 10.5, True)
 
 
+@pytest.mark.extended
 def test_a_buffer_that_follows_the_current_reading_is_in_its_rows_within_half_a_minute(site: Site) -> None:
     site.publish("offline", 8, [*range(10), 70])
     with site.commands.started("run"):

@@ -51,6 +51,7 @@ async def test_two_runs_with_one_seed_publish_the_same_events(settings: Settings
     assert set(repeats.values()) == {1, 2}
 
 
+@pytest.mark.extended
 def test_ctrl_c_ends_a_simulation_and_everything_sent_is_acknowledged(settings: Settings) -> None:
     environment = {
         "FLUVIAL_KAFKA__BROKERS": settings.kafka.brokers,

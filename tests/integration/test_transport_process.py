@@ -59,6 +59,7 @@ async def test_failed_agent_stops_the_process_without_acknowledgement(kafka: Kaf
         assert committed(kafka, group, name)[0] in (-1001, 0)
 
 
+@pytest.mark.extended
 async def test_uncommitted_records_are_read_again_after_a_kill(kafka: KafkaSettings, tmp_path: Path) -> None:
     with fresh_topic(kafka) as name:
         produce_batches(kafka, name)

@@ -10,7 +10,7 @@ SCENARIOS = (
     ("replay", "erase"),
     ("apply", "apply", "replay"),
 )
-FIXED_SEEDS = split_seeds(range(40), default=3)
+FIXED_SEEDS = split_seeds(range(40), default=2)
 # A run takes about as long as so many without commands. `--seeds` is divided by it.
 SEED_COST = 10
 

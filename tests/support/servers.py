@@ -29,6 +29,7 @@ LOCAL, CONTAINERS = "local", "containers"
 # Environment variable with the directory of the cluster that parallel processes share. It is outside of pytest's temporary
 # directory, which another run may delete while the servers stop.
 SHARED = "SHARED_TEST_CLUSTER"
+LEAST_FREE_MEMORY_BYTES = 6 << 30
 
 
 class Servers(Protocol):
@@ -118,11 +119,18 @@ def _is_xdist_controller(config: pytest.Config) -> bool:
     return bool(getattr(config.option, "numprocesses", None)) and not hasattr(config, "workerinput")
 
 
+def _find_memory_folder() -> Path | None:
+    """Return a file system in memory, if there is a large one: each topic and table is many small files that are synced."""
+    folder = Path("/dev/shm")
+    has_room = os.access(folder, os.W_OK) and shutil.disk_usage(folder).free > LEAST_FREE_MEMORY_BYTES
+    return folder if has_room and psutil.virtual_memory().available > 2 * LEAST_FREE_MEMORY_BYTES else None
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Create the directory of the shared cluster."""
     os.environ.setdefault(JAVA_OPTIONS, QUICK_START)
     if _is_xdist_controller(config):
-        os.environ[SHARED] = tempfile.mkdtemp(prefix="fluvial-tests-")
+        os.environ[SHARED] = tempfile.mkdtemp(prefix="fluvial-tests-", dir=_find_memory_folder())
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:

@@ -35,6 +35,7 @@ from fluvial import (
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.aggregates import FIELDS, MEASURES, Rises, WeightedMean, measures, records_of, write_schema
 from support.engine import run_batches
+from support.seeds import split_seeds
 from support.sql import query
 
 HOLD_MS = 150
@@ -136,7 +137,7 @@ def assert_equal(rows: list[dict[str, Any]], expected: list[dict[str, Any]], err
             assert row[name] == close, (name, expected_row)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", split_seeds(range(3), default=1))
 @pytest.mark.parametrize("kind", WINDOWS)
 def test_rows_equal_sql(kind: str, seed: int) -> None:
     window, windows_sql = WINDOWS[kind]

@@ -34,6 +34,7 @@ def build(hook: str, source: Path, output: Path) -> Path:
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 def test_wheel_from_an_sdist_of_the_files_that_the_image_copies_has_the_whole_package(tmp_path: Path) -> None:
     context = tmp_path / "context"
     context.mkdir()

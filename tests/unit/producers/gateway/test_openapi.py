@@ -48,6 +48,7 @@ def test_wrong_key_gets_only_401(schema: Any) -> None:
     check_operations(schema.include(path=EVENTS), check, examples=15)
 
 
+@pytest.mark.extended
 def test_events_of_a_topic_are_accepted_or_rejected_with_reason(schema: Any) -> None:
     from support.openapi import GATEWAY, Case, check_operations
 
