@@ -80,13 +80,18 @@ class OldRows:
         return deleted
 
     def withdraw_alerts(self) -> int:
-        """Withdraw those of the rebuild's alert rules, and return their number.
+        """Withdraw those of the rebuild's alert rules, and return their number, with those that workers have withdrawn.
 
         Raises:
             QueryError, PublishError: a server does not answer.
         """
-        withdrawn, rules = 0, pa.array(list(self._rebuild.rules), pa.string())
-        for rows in self._select(ALERTS_TABLE) if len(rules) else ():
+        if not self._rebuild.rules:
+            return 0
+        rules = pa.array(list(self._rebuild.rules), pa.string())
+        is_withdrawn_anew = (pc.field("state") == WITHDRAWN) & (pc.field("generation") >= self._generation)
+        by_workers = pc.field("rule").isin(rules) & is_withdrawn_anew
+        withdrawn = sum(len(rows.filter(by_workers)) for rows in self._rows.scan(ALERTS_TABLE))
+        for rows in self._select(ALERTS_TABLE):
             alerts = rows.filter(pc.and_(pc.is_in(rows["rule"], rules), pc.not_equal(rows["state"], WITHDRAWN)))
             change = {"state": WITHDRAWN, "generation": self._generation, "source_offset": 0}
             if len(alerts):
