@@ -11,6 +11,8 @@ _SHARED_RESOURCES = {
     "own_broker": ("integration/test_gateway_broker_killed.py", "faults/test_transport_broker_outage.py"),
 }  # fmt: skip
 _GROUPS = {f"tests/{file}": group for group, files in _SHARED_RESOURCES.items() for file in files}
+# Their tests share nothing, and would keep one process busy after all others have ended.
+_SPREAD_FILES = {"tests/integration/test_changes.py", "tests/simulation/test_commands.py"}
 
 
 class Scheduling(LoadFileScheduling):
@@ -18,7 +20,7 @@ class Scheduling(LoadFileScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         file = super()._split_scope(nodeid)
-        return _GROUPS.get(file, file)
+        return nodeid if file in _SPREAD_FILES else _GROUPS.get(file, file)
 
 
 @pytest.hookimpl(optionalhook=True)

@@ -18,7 +18,7 @@ from support.trials.trial import START_SECONDS
 
 SHIPPED_TOPICS = ("iot.readings", "social.posts")
 OLD_EVENTS = 2_000
-OLD_RULES = "\n".join(line for line in RULES.splitlines() if "hashtag_authors" not in line)
+RULES_OF_0_1 = "\n".join(line for line in RULES.splitlines() if "hashtag_authors" not in line)
 
 
 class UpgradeTrial(ConvergenceTrial):
@@ -56,7 +56,7 @@ class UpgradeTrial(ConvergenceTrial):
     def _run_old_version(self, stack: ExitStack) -> PlainProducer:
         """Its events are in order and have no duplicates, because version 0.1 neither repairs nor has identities in site_day."""
         rules = self.folder / "rules.py"
-        rules.write_text(OLD_RULES)
+        rules.write_text(RULES_OF_0_1 if self._is_version_0_1 else RULES)
         settings = configured(self.settings, worker={"declarations": str(rules)})
         # Importing this version has told numba where its own kernels are.
         variables = {name: value for name, value in environment(settings).items() if "NUMBA_CACHE" not in name}
