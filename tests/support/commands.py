@@ -50,8 +50,8 @@ class Commands:
     folder: Path
     _started: int = field(default=0, init=False)
 
-    def run(self, *arguments: str, code: int = 0) -> CommandOutput:
-        """Run a command in this process, where everything is already imported and compiled, and check its exit code."""
+    def run(self, *arguments: str, code: int | None = 0) -> CommandOutput:
+        """Run a command in this process, where everything is already imported and compiled, and check its exit code, if given."""
         out, err = (io.TextIOWrapper(io.BytesIO(), encoding="utf-8", write_through=True) for _ in range(2))
         with (
             mock.patch.dict(os.environ, self.environment, clear=True),
@@ -64,7 +64,7 @@ class Commands:
             except SystemExit as e:
                 status = e.code or 0
         output = CommandOutput(*(w.buffer.getvalue().decode() for w in (out, err)))  # type: ignore[attr-defined]
-        assert status == code, f"fluvial {' '.join(arguments)} ended with {status}\n{output.out}\n{output.err}"
+        assert code in (None, status), f"fluvial {' '.join(arguments)} ended with {status}\n{output.out}\n{output.err}"
         return output
 
     @contextmanager

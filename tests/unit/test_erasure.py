@@ -12,6 +12,7 @@ from fluvial.columns import longs, spans_from_strings, string_lists
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.graph import Catalog
 from fluvial.erasure import Erasure, ErasureError
+from fluvial.erasure.archives import find_missing_archives, list_archives
 from fluvial.erasure.remaining import deletion_date
 from fluvial.erasure.tables import ExpectedRows
 from fluvial.erasure.topics import has_id, rows_with_key, searched_topics
@@ -125,3 +126,20 @@ def test_later_windows_and_generations_of_an_erased_id_are_kept() -> None:
 )
 def test_date_of_the_deletion_follows_from_the_topic(config: dict[str, str], expected: str) -> None:
     assert deletion_date(config, 0).startswith(expected)
+
+
+def test_every_archive_of_the_settings_is_erased_once_or_reported_as_missing(tmp_path):
+    names = [
+        (section, name)
+        for section, values in Settings().model_dump().items()
+        for name in values
+        if name.endswith("archive")
+    ]
+    settings = Settings(**{section: {name: str(tmp_path / section)} for section, name in names})
+    (tmp_path / "sql").mkdir()
+
+    archives = list_archives(settings, [f"{tmp_path}/sql/../sql"])
+
+    assert sorted(archives) == sorted(tmp_path / section for section, _ in names)
+    missing = [remaining.place for remaining in find_missing_archives(archives)]
+    assert missing == [str(tmp_path / "cassandra"), str(tmp_path / "worker")]

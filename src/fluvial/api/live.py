@@ -34,6 +34,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.timestamps import iso_from_ms
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deletions import blank_fields, is_deletion
+from fluvial.transport.erased import ErasedRowFilter
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.reading import LogReader, PartitionId
 
@@ -455,15 +456,20 @@ class ResultTopics:
         schema = self._catalog.schema_of(pipeline.result_topic)
         rows = LiveRowEncoder(pipeline, schema, Decoder(schema, self._schemas))
         async with LogReader(self._kafka, {topic}, partition_bytes=PARTITION_BYTES) as reader:
-            yield _TopicReader(reader, rows, [(topic, p) for p in range(partitions)])
+            yield _TopicReader(
+                reader, rows, ErasedRowFilter(self._kafka, topic), [(topic, p) for p in range(partitions)]
+            )
 
 
 class _TopicReader:
     """An open reader of a result topic."""
 
-    def __init__(self, reader: LogReader, rows: "LiveRowEncoder", places: list[PartitionId]) -> None:
+    def __init__(
+        self, reader: LogReader, rows: "LiveRowEncoder", erased: ErasedRowFilter, places: list[PartitionId]
+    ) -> None:
         self._reader = reader
         self._rows = rows
+        self._erased = erased
         self._places = places
 
     async def bounds(self) -> Mapping[int, tuple[int, int]]:
@@ -479,8 +485,10 @@ class _TopicReader:
         topic = self._places[0][0]
         self._reader.start({(topic, p): offset for p, offset in start.items()})
         while len(self._reader.partitions(topic)) <= len(self._places):
-            for fetched in await self._reader.fetch(WAIT_SECONDS):
-                yield await asyncio.to_thread(self._rows.of, fetched)
+            if batches := await self._reader.fetch(WAIT_SECONDS):
+                await asyncio.to_thread(self._erased.refresh)
+            for fetched in batches:
+                yield await asyncio.to_thread(self._rows.of, fetched, self._erased)
         raise TransportError(f"{topic} has more partitions than before", hint="reconnect to read all of them")
 
 
@@ -493,10 +501,12 @@ class LiveRowEncoder:
         self._key = pipeline.table.partition_key
         self._aggregates = pipeline.short_form_columns
 
-    def of(self, fetched: FetchedBatch) -> LiveBatch:
-        """Return the rows of a batch. Call it in a thread."""
+    def of(self, fetched: FetchedBatch, erased: ErasedRowFilter) -> LiveBatch:
+        """Return the rows of a batch that are not erased. Call it in a thread."""
         records = fetched.columns()
-        return self.of_columns(records, self._decoder.decode(records), fetched.next_offset)
+        rows = self._decoder.decode(records)
+        remaining = replace(rows, ok=rows.ok & ~erased.find_erased(records, rows))
+        return self.of_columns(records, remaining, fetched.next_offset)
 
     def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
         """Return the rows of decoded results."""

@@ -4,7 +4,7 @@ from typing import Annotated
 
 import typer
 
-from fluvial.cli.options import YesOption, archive_place, existing_archive
+from fluvial.cli.options import YesOption, existing_archive
 
 
 def register(app: typer.Typer) -> None:
@@ -27,9 +27,9 @@ def erase(
 ) -> None:
     """Delete everything that is stored under one id.
 
-    This includes result rows, raw readings, alerts, the catalogue of series, the given archives and cassandra.results_archive.
-    Kafka cannot delete single records: sinks and replays ignore them from now on. The output lists where the id remains, and
-    until when.
+    This includes result rows, raw readings, alerts, the catalogue of series, the given archives and those of the settings.
+    Kafka cannot delete single records: sinks, replays and live rows ignore them from now on. The output lists where the id
+    remains, and until when.
 
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
     Example: fluvial erase --sensor plant-7/boiler --yes
@@ -41,11 +41,8 @@ def erase(
 
     name, value = _chosen(author, sensor, key)
     settings = settings_for({})
-    archives = list(archive or ())
-    if (results := settings.cassandra.results_archive) and (place := archive_place(results)) not in archives:
-        archives.append(place)
     with progress() as report:
-        erasure = Erasure(settings, load_catalog(settings), name, value, archives)
+        erasure = Erasure(settings, load_catalog(settings), name, value, archive or ())
         found = erasure.find(report)
     if found:
         typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in found]))

@@ -16,6 +16,7 @@ from fluvial.avro.registry import Registry
 from fluvial.cassandra import DRIVER_ERRORS, connected
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
+from fluvial.erasure.archives import find_missing_archives, list_archives
 from fluvial.erasure.remaining import (
     UNTIL_COMPACTION,
     UNTIL_REPROCESSING,
@@ -71,7 +72,7 @@ class Erasure:
     def __init__(
         self, settings: Settings, catalog: Catalog, name: str, value: str, archives: Sequence[Place] = ()
     ) -> None:
-        """Prepare it, without connecting.
+        """Prepare it, without connecting. ``archives`` are rewritten in addition to those of the settings.
 
         Raises:
             ErasureError: the field is not the record key of an event topic, or a key field of events that have none.
@@ -85,7 +86,7 @@ class Erasure:
         self._settings = settings
         self._catalog = catalog
         self._subject = Subject(name, frozenset(stored_ids(settings.gateway, name, value)))
-        self._archives = archives
+        self._archives = list_archives(settings, archives)
         self._topics = searched_topics(catalog, name)
         self._erased_before = NOTHING_ERASED
         self._deployment = Deployment(settings.worker.generation)
@@ -166,6 +167,12 @@ class Erasure:
             # They keep the names of keys after all records have expired, so nothing shows that they do not have the id.
             Remaining(self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group)), UNTIL_REPROCESSING),
             *aggregates,
+            *find_missing_archives(self._archives),
+            *(
+                Remaining(topic.source.topic, "the system that owns this topic deletes it")
+                for topic in self._catalog.external_topics()
+                if topic.source is not None and topic.name in self._topics_with_id
+            ),
         ]
 
     def repeat_after(self) -> str | None:

@@ -1,4 +1,4 @@
-"""The list of erased records, which Kafka still has: sinks, replays, archives and redrives ignore them.
+"""The list of erased records, which Kafka still has: sinks, replays, archives, live rows and redrives ignore them.
 
 Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic. Windows that are open at that
 time publish further rows, whose offsets are not known yet; `ErasedWindows` describes these. The list contains no ids.
@@ -16,12 +16,14 @@ from typing import Any
 
 import numpy as np
 from confluent_kafka import KafkaException
+from confluent_kafka.admin import OffsetSpec
 
 from fluvial.errors import TransportError
 from fluvial.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client, topic_ids
+from fluvial.transport.admin import admin_client, topic_ids, topic_shapes
 from fluvial.transport.messages import SILENCE_SECONDS, read_to_end, write_records
+from fluvial.transport.offsets import offsets_at
 from fluvial.transport.reading import PartitionId
 
 ERASED_TOPIC = "fluvial.erased-records"
@@ -113,6 +115,44 @@ def read_erased_rows(
             erased = ErasedWindows(stored["field"], stored["salt"], hashes, stored["until_ms"], entry["generation"])
             windows[entry["topic"]].append(erased)
     return _offsets_of(entries), dict(windows)
+
+
+class ErasedRowFilter:
+    """Finds the erased rows of a result topic, for a reader that outlives erasures. Blocking, and not thread-safe."""
+
+    def __init__(self, kafka: KafkaSettings, topic: str) -> None:
+        self._kafka = kafka
+        self._topic = topic
+        self._admin = admin_client(kafka, {"log_level": 2})
+        self._list_ends: Mapping[PartitionId, int] = {}
+        self._offsets = NOTHING_ERASED
+        self._windows: Sequence[ErasedWindows] = ()
+
+    def refresh(self) -> None:
+        """Read the list again if it has grown, which one request shows.
+
+        Raises:
+            TransportError: Kafka does not answer, or denies access.
+        """
+        places = list(self._list_ends)
+        if not places:
+            shapes = topic_shapes(self._admin, [self._kafka.topic(ERASED_TOPIC)], SILENCE_SECONDS)
+            places = [(topic, partition) for topic, shape in shapes.items() for partition in range(shape.partitions)]
+        try:
+            ends = offsets_at(self._admin, places, OffsetSpec.latest(), SILENCE_SECONDS)
+        except KafkaException as e:
+            raise TransportError(
+                f"cannot read the list of erased records: {e.args[0].str()}", hint="check Kafka with `fluvial status`"
+            ) from None
+        if ends != self._list_ends and any(ends.values()):
+            self._offsets, windows = read_erased_rows(self._kafka, [self._topic])
+            self._windows = windows.get(self._topic, ())
+        self._list_ends = ends
+
+    def find_erased(self, records: RecordColumns, rows: EventColumns) -> Mask:
+        """Return which of the decoded records were erased before the last `refresh`."""
+        is_listed = np.isin(records.offset, self._offsets.get((records.topic, records.partition), ()))
+        return is_listed | erased_rows(rows, self._windows)
 
 
 def store_erased(

@@ -43,7 +43,7 @@ class GrowingTopic:
 
 
 async def test_reader_fails_if_partitions_are_added() -> None:
-    reading = _TopicReader(GrowingTopic(), None, [("t", 0)])  # type: ignore[arg-type]
+    reading = _TopicReader(GrowingTopic(), None, None, [("t", 0)])  # type: ignore[arg-type]
     with pytest.raises(TransportError, match="t has more partitions than before"):
         async for _ in reading.batches({0: 5}):
             pass
