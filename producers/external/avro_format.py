@@ -5,6 +5,7 @@ from typing import Any
 
 import fastavro
 import numpy as np
+from fastavro.read import LOGICAL_READERS
 
 from fluvial.avro.decode_kernel import FRAME, NO_VALUE
 from fluvial.avro.header_ids import WriterSchemas
@@ -12,7 +13,12 @@ from fluvial.avro.schema import SchemaSource, UnknownSchemaError, writer_schema
 from fluvial.avro.transcoder import StructureCheck
 from fluvial.errors import SchemaError
 from fluvial.producers.external.cells import DECODE
+from fluvial.producers.external.logical_types import LogicalType, find_logical_type
 from fluvial.records import RecordColumns, RowError, Spans
+
+# fastavro's readers are global. Under a name of its own, this one leaves other users of fastavro alone.
+_OWN_TYPE = "fluvial-connect"
+_CARRIERS = ("int", "long", "bytes", "fixed", "string", "record")
 
 
 class AvroFormat:
@@ -21,6 +27,7 @@ class AvroFormat:
     def __init__(self, schemas: SchemaSource) -> None:
         self._schemas = WriterSchemas(schemas)
         self._writers: dict[int, tuple[StructureCheck, Any]] = {}
+        LOGICAL_READERS.update({f"{carrier}-{_OWN_TYPE}": _read_logical_type for carrier in _CARRIERS})
 
     def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
         """Return a dict for each record, and the errors.
@@ -56,8 +63,25 @@ class AvroFormat:
     def _load_writer(self, schema_id: int) -> tuple[StructureCheck, Any]:
         if schema_id not in self._writers:
             schema = writer_schema(self._schemas.by_id(schema_id))
-            self._writers[schema_id] = StructureCheck(schema), fastavro.parse_schema(schema)
+            self._writers[schema_id] = StructureCheck(schema), fastavro.parse_schema(_mark_logical_types(schema))
         return self._writers[schema_id]
+
+
+def _mark_logical_types(node: Any) -> Any:
+    """Return a schema in which fastavro passes the values of Connect's and Debezium's types to `_read_logical_type`."""
+    if isinstance(node, list):
+        return [_mark_logical_types(branch) for branch in node]
+    if not isinstance(node, dict):
+        return node
+    if node.get("type") in _CARRIERS and (logical_type := find_logical_type(node)) is not None:
+        return node | {"logicalType": _OWN_TYPE, _OWN_TYPE: [logical_type.name, logical_type.scale]}
+    return node | {
+        part: _mark_logical_types(node[part]) for part in ("type", "fields", "items", "values") if part in node
+    }
+
+
+def _read_logical_type(value: Any, writer: Any, _reader: Any) -> Any:
+    return LogicalType(*writer[_OWN_TYPE]).decode(value)
 
 
 def _read(datum: bytes, schema: Any) -> dict[str, Any] | tuple[str, str]:

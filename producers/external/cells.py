@@ -1,7 +1,7 @@
 """The values at some paths of records, as texts. Every format is reduced to these, so one conversion serves all."""
 
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import date, time
 from typing import Any, Protocol
 
@@ -9,10 +9,13 @@ import numpy as np
 
 from fluvial.columns import concat_spans, spans_from_strings
 from fluvial.producers.external.json_scanner import LIST, MISSING, NESTED_LIST, OBJECT, SCALAR
+from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.files.record_paths import resolve_path, value_at
-from fluvial.records import I64, U8, RecordColumns, RowError, Spans, StringLists
+from fluvial.records import I64, U8, Mask, RecordColumns, RowError, Spans, StringLists
 
 DECODE = "decode"
+# A value that is a time according to its schema.
+TypedTime = EncodedTime | date
 
 
 class RecordFormat(Protocol):
@@ -36,14 +39,40 @@ class WrittenNumber(float):
         self.text = text
 
 
+class CompositeValue(dict[str, Any]):
+    """An object that stands for one ``text``, such as a date with year, month and day. Paths can name it, or its parts."""
+
+    def __init__(self, parts: Mapping[str, Any], text: str) -> None:
+        super().__init__(parts)
+        self.text = text
+
+
 @dataclass(frozen=True, slots=True)
 class Cells:
-    """The values at p paths in n documents. Each has a ``shape``, and is ``count`` of the ``items`` from ``first`` on: [p, n]."""
+    """The values at p paths in n documents. Each has a ``shape``, and is ``count`` of the ``items`` from ``first`` on: [p, n].
+
+    ``times`` are the values of the items that are typed times, by path and item.
+    """
 
     shape: U8
     first: I64
     count: I64
     items: Spans
+    times: Mapping[int, Mapping[int, TypedTime]] = field(default_factory=dict)
+
+    def is_typed_time(self, path: int) -> Mask:
+        """Return which documents have a typed time at a path."""
+        is_time: Mask = (self.shape[path] == SCALAR) & np.isin(self.first[path], list(self.times.get(path, ())))
+        return is_time
+
+    def with_times_as(self, path: int, write: Callable[[TypedTime], bytes]) -> "Cells":
+        """Return these cells with other texts for the typed times at a path."""
+        if not (times := self.times.get(path)):
+            return self
+        order = np.arange(len(self.items))
+        order[list(times)] = len(self.items) + np.arange(len(times))
+        texts = spans_from_strings([write(value) for value in times.values()])
+        return replace(self, items=concat_spans([self.items, texts]).take(order))
 
     def scalars(self, path: int) -> Spans:
         """Return the values at a path; null where there is none, or an object or a list."""
@@ -63,7 +92,7 @@ class Cells:
         return StringLists(offsets, self.items.take(items))
 
     def with_rows(self, rows: I64, other: "Cells") -> "Cells":
-        """Return these cells with those of ``other`` in some rows. The arrays are changed in place."""
+        """Return these cells with those of ``other`` in some rows; neither has ``times``. The arrays are changed in place."""
         self.shape[:, rows], self.count[:, rows] = other.shape, other.count
         self.first[:, rows] = other.first + len(self.items)
         return Cells(self.shape, self.first, self.count, concat_spans([self.items, other.items]))
@@ -73,27 +102,44 @@ def cells_of_documents(documents: Sequence[Any], paths: Sequence[str]) -> Cells:
     """Return the cells of decoded records. None is a record without values."""
     items: list[bytes | None] = []
     shapes, counts = [], []
-    for path in paths:
+    times: dict[int, dict[int, TypedTime]] = {}
+
+    def add_item(path: int, value: Any) -> None:
+        if isinstance(value, TypedTime):
+            times.setdefault(path, {})[len(items)] = value
+        items.append(None if value is None else cell_text(value))
+
+    for number, path in enumerate(paths):
         for document in documents:
             value = find_value(document, path)
-            if value is None or isinstance(value, dict):
+            if value is None or is_object(value):
                 shape, count = MISSING if value is None else OBJECT, 0
             elif not isinstance(value, list):
                 shape, count = SCALAR, 1
-                items.append(cell_text(value))
-            elif any(isinstance(item, dict | list) for item in value):
+                add_item(number, value)
+            elif any(is_object(item) or isinstance(item, list) for item in value):
                 shape, count = NESTED_LIST, 0
             else:
                 shape, count = LIST, len(value)
-                items += (None if item is None else cell_text(item) for item in value)
+                for item in value:
+                    add_item(number, item)
             shapes.append(shape)
             counts.append(count)
     size = len(paths), len(documents)
     sizes = np.array(counts, np.int64)
     first = np.cumsum(sizes) - sizes
     return Cells(
-        np.array(shapes, np.uint8).reshape(size), first.reshape(size), sizes.reshape(size), spans_from_strings(items)
+        np.array(shapes, np.uint8).reshape(size),
+        first.reshape(size),
+        sizes.reshape(size),
+        spans_from_strings(items),
+        times,
     )
+
+
+def is_object(value: Any) -> bool:
+    """Return whether a value has members, and no text of its own."""
+    return isinstance(value, dict) and not isinstance(value, CompositeValue)
 
 
 def find_value(document: Any, path: str) -> Any:
@@ -114,6 +160,6 @@ def cell_text(value: Any) -> bytes:
         return b"true" if value else b"false"
     if isinstance(value, bytes):
         return value
-    if isinstance(value, WrittenNumber):
+    if isinstance(value, (WrittenNumber, CompositeValue)):
         return value.text.encode()
-    return (value.isoformat() if isinstance(value, date | time) else str(value)).encode()
+    return (value.isoformat() if isinstance(value, (date, time, EncodedTime)) else str(value)).encode()

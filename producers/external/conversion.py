@@ -20,6 +20,7 @@ from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import RecordFormat, cells_of_documents, find_value
 from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat, JsonScanner
+from fluvial.producers.external.logical_types import decode_paths
 from fluvial.producers.files.record_paths import explode
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.records import I64, Column, Longs, RecordColumns, RowError, Spans, is_null, take
@@ -49,7 +50,7 @@ class EncodedEvents:
 class Conversion:
     """What became of some records. Each has events, or an error and a dead letter, or is skipped.
 
-    ``filled`` are the fields that are not null in some event.
+    ``filled`` are the fields that are not null in some event; ``taken_as_utc`` are those with wall-clock times of no zone.
     """
 
     records: int
@@ -58,6 +59,7 @@ class Conversion:
     letters: Sequence[DeadLetter]
     skipped: int
     filled: frozenset[str]
+    taken_as_utc: frozenset[str] = frozenset()
 
 
 class Converter:
@@ -116,23 +118,29 @@ class Converter:
         events = EncodedEvents(records.offset[rows], times.values[fits], all_keys.take(chosen[fits]), values.take(fits))
         skipped = len(records) - len(errors) - int(np.count_nonzero(np.diff(rows, prepend=-1)))
         letters = self._dead_letters(documents, errors, all_keys)
-        return Conversion(len(records), events, errors, letters, skipped, _filled_fields(columns))
+        taken_as_utc = self.mapping.find_taken_as_utc(documents)
+        return Conversion(len(records), events, errors, letters, skipped, _filled_fields(columns), taken_as_utc)
 
     def _decode(self, records: RecordColumns) -> tuple[Documents, list[RowError]]:
-        if self._scanner is not None:
+        if self._scanner is not None and not self._may_have_logical_types(records):
             cells, errors = self._scanner.scan(records)
             return Documents(records, np.arange(len(records)), cells), errors
         decoded, errors = self._format.decode(records)
         documents, rows = [], []
         for row, record in enumerate(decoded):
             try:
-                parts = [] if record is None else list(self._split(record))
+                parts = [] if record is None else list(self._split(decode_paths(record, self.mapping.logical_types)))
             except PayloadError as e:
                 errors.append(RowError(row, VALIDATE, INVALID_FIELD, str(e)))
             else:
                 documents += parts
                 rows += [row] * len(parts)
         return Documents(records, np.array(rows, np.int64), cells_of_documents(documents, self.mapping.paths)), errors
+
+    def _may_have_logical_types(self, records: RecordColumns) -> bool:
+        if self.mapping.logical_types:
+            return True
+        return isinstance(self._format, JsonFormat) and self._format.may_have_logical_types(records, self.mapping.paths)
 
     def _split(self, record: dict[str, Any]) -> Iterator[dict[str, Any]]:
         """Yield a document for each event of a record."""
@@ -195,7 +203,7 @@ def record_format(name: Format, registry: Registry) -> RecordFormat:
         from fluvial.producers.external.protobuf_format import ProtobufFormat  # slow to import
 
         return ProtobufFormat(registry.protobuf_by_id)
-    return AvroFormat(registry) if name == "avro" else JsonFormat()
+    return AvroFormat(registry) if name == "avro" else JsonFormat(registry.json_schema_by_id)
 
 
 def new_converter(settings: Settings, catalog: Catalog, registry: Registry, topic: Topic) -> Converter:

@@ -1,6 +1,6 @@
 """Where each field of an event is in an external record, and its conversion to a column. Pure."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -16,11 +16,12 @@ from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check
 from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
 from fluvial.producers.convert.values import convert_column, mask_of
 from fluvial.producers.event_topics import EventField, event_fields
-from fluvial.producers.external.cells import Cells, cell_text
+from fluvial.producers.external.cells import Cells, TypedTime, cell_text
 from fluvial.producers.external.json_scanner import LIST, NESTED_LIST, OBJECT
+from fluvial.producers.external.logical_types import DECIMAL, NAMES, EncodedTime, LogicalType
 from fluvial.producers.files.rejections import InvalidRows, quoted
 from fluvial.producers.gateway.validation import MAX_KEY_BYTES
-from fluvial.records import I64, Column, Mask, RecordColumns, RowError, Spans, is_null
+from fluvial.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.transport.record_batches import header_values
 
 VALIDATE = "validate"
@@ -57,6 +58,7 @@ class FieldMapping:
     Attributes:
         fields: those of its event.
         paths: what it reads from the values of records, in the order of `Cells`.
+        logical_types: the declared ones, by path.
 
     Raises:
         PipelineError: the declaration cannot work.
@@ -71,6 +73,7 @@ class FieldMapping:
         self._sources = [self._find_source(field, unread) for field in self.fields]
         paths = [*(path for source in self._sources for path in source.parts[1::2]), *self._external.where]
         self.paths = tuple(dict.fromkeys(path for path in paths if not _is_metadata(path)))
+        self.logical_types = self._parse_logical_types()
         self._accepted = {
             path: pa.array(
                 [cell_text(one) for one in (given if isinstance(given, list | tuple) else [given])], pa.binary()
@@ -85,7 +88,10 @@ class FieldMapping:
         """Return which documents pass ``where``."""
         is_selected = np.ones(len(documents.row), np.bool_)
         for path, accepted in self._accepted.items():
-            is_selected &= mask_of(pc.is_in(self._texts(documents, path), accepted))
+            matches = mask_of(pc.is_in(self._texts(documents, path), accepted))
+            if (as_numbers := self._with_times_as(documents, path, _as_number)) is not documents:
+                matches |= mask_of(pc.is_in(self._texts(as_numbers, path), accepted))
+            is_selected &= matches
         return is_selected
 
     def convert(self, documents: Documents, is_selected: Mask) -> tuple[dict[str, Column], list[RowError]]:
@@ -94,8 +100,8 @@ class FieldMapping:
         errors: dict[int, RowError] = {}
         for source in self._sources:
             invalid = InvalidRows(len(documents.row))
-            cells = self._read(documents, source, invalid)
-            columns[source.field.name] = self._convert_cells(cells, source.field, invalid)
+            cells = self._read(self._with_times_for(documents, source), source, invalid)
+            columns[source.field.name] = self._convert_field(documents, cells, source, invalid)
             for document in np.flatnonzero(~invalid.good & is_selected).tolist():
                 if (row := int(documents.row[document])) not in errors:
                     errors[row] = _describe_error(row, source, invalid.reason(document), cells[document].as_py())
@@ -104,6 +110,74 @@ class FieldMapping:
     def describe(self, name: str) -> str:
         """Return the name of a field, with its path if that differs."""
         return next(source.label for source in self._sources if source.field.name == name)
+
+    def find_taken_as_utc(self, documents: Documents) -> frozenset[str]:
+        """Return the fields that have wall-clock times for which the declaration has no zone."""
+        return frozenset(
+            source.field.name
+            for source in self._sources
+            if source.field.kind == "time"
+            and self._rules.zone is None
+            and any(map(_is_wall_clock, self._typed_times(documents, source.only_path)))
+        )
+
+    def _parse_logical_types(self) -> dict[str, LogicalType]:
+        types = {}
+        for path, name in self._external.logical_types.items():
+            if path not in self.paths and self._external.values is None:
+                raise self._refusal(
+                    f"logical_types has {path}, which no field reads", f"use one of {', '.join(self.paths)}"
+                )
+            try:
+                types[path] = LogicalType.parse(name)
+            except ValueError as e:
+                choices = ", ".join(NAMES).replace(DECIMAL, f"{DECIMAL}(SCALE)")
+                raise self._refusal(f"{path}: {e}", f"use one of {choices}") from None
+        return types
+
+    def _typed_times(self, documents: Documents, path: str | None) -> Collection[TypedTime]:
+        return documents.cells.times.get(self.paths.index(path), {}).values() if path in self.paths else ()
+
+    def _with_times_as(self, documents: Documents, path: str | None, write: Callable[[TypedTime], bytes]) -> Documents:
+        if not self._typed_times(documents, path):
+            return documents
+        return replace(documents, cells=documents.cells.with_times_as(self.paths.index(path), write))
+
+    def _with_times_for(self, documents: Documents, source: _Source) -> Documents:
+        """Return documents whose typed times have the form that a field needs."""
+        if source.field.kind in ("integer", "number", "numbers"):
+            return self._with_times_as(documents, source.only_path, _as_number)
+        if source.field.kind == "time" and self._rules.zone is None:
+            return self._with_times_as(documents, source.only_path, self._as_time_without_zone)
+        if source.field.kind == "time" and self._external.nulls:
+            return self._with_times_as(documents, source.only_path, self._as_time)
+        return documents
+
+    def _as_time(self, value: TypedTime) -> bytes:
+        """``nulls`` can name the number that is written, such as 0 for MySQL's zero date."""
+        return b"" if _as_number(value).decode() in self._external.nulls else cell_text(value)
+
+    def _as_time_without_zone(self, value: TypedTime) -> bytes:
+        """A wall-clock time is then the epoch number that it looks like, which is right for a database in UTC."""
+        text = self._as_time(value)
+        return text + b"Z" if _is_wall_clock(value) and text[:1].isdigit() else text
+
+    def _convert_field(self, documents: Documents, cells: pa.Array, source: _Source, invalid: InvalidRows) -> Column:
+        field = source.field
+        if field.kind != "time" or not self._rules.only_format or not self._typed_times(documents, source.only_path):
+            return self._convert_cells(cells, field, self._rules, invalid)
+        # ``time_format`` describes the texts of the source, but typed times are ISO 8601 here.
+        is_typed = documents.cells.is_typed_time(self.paths.index(source.only_path))
+        times = Longs(np.zeros(len(cells), np.int64), np.zeros(len(cells), np.bool_))
+        for is_chosen, rules in ((is_typed, replace(self._rules, time_format=AUTO)), (~is_typed, self._rules)):
+            faults = InvalidRows(len(cells))
+            part = self._convert_cells(cells, field, rules, faults)
+            assert isinstance(part, Longs)
+            times.values[is_chosen] = part.values[is_chosen]
+            times.valid[is_chosen] = part.valid[is_chosen]
+            for row in np.flatnonzero(is_chosen & ~faults.good).tolist():
+                invalid.mark_row(row, faults.reason(row))
+        return times
 
     def _time_rules(self) -> TimeRules:
         external = self._external
@@ -133,7 +207,7 @@ class FieldMapping:
 
     def _check_constant(self, source: _Source) -> None:
         invalid = InvalidRows(1)
-        self._convert_cells(pa.array(source.parts, pa.binary()), source.field, invalid)
+        self._convert_cells(pa.array(source.parts, pa.binary()), source.field, self._rules, invalid)
         if not invalid.good[0]:
             raise self._refusal(f"the constant {invalid.reason(0)}", "give a value of the field's type")
 
@@ -181,14 +255,22 @@ class FieldMapping:
             numbers = pa.array(records.offset[row] if path == OFFSET else np.full(len(row), records.partition))
         return numbers.cast(pa.string()).cast(pa.binary())
 
-    def _convert_cells(self, cells: pa.Array, field: EventField, invalid: InvalidRows) -> Column:
-        column = convert_column(cells, field, self._rules, self._external.nulls, invalid, field.name)
+    def _convert_cells(self, cells: pa.Array, field: EventField, rules: TimeRules, invalid: InvalidRows) -> Column:
+        column = convert_column(cells, field, rules, self._external.nulls, invalid, field.name)
         if field.name in (self._topic.key, self._topic.event_time):
             invalid.mark(is_null(column), f"{field.name}: missing")
         if field.name == self._topic.key and isinstance(column, Spans):
             invalid.mark(column.length == 0, f"{field.name}: empty")
             invalid.mark(column.length > MAX_KEY_BYTES, f"{field.name}: more than {MAX_KEY_BYTES:,} bytes")
         return column
+
+
+def _as_number(value: TypedTime) -> bytes:
+    return b"%d" % value if isinstance(value, EncodedTime) else cell_text(value)
+
+
+def _is_wall_clock(value: TypedTime) -> bool:
+    return isinstance(value, EncodedTime) and value.kind == "wall clock"
 
 
 def _is_metadata(path: str) -> bool:

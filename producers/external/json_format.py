@@ -1,4 +1,4 @@
-"""JSON values, plain or in Confluent's framing. Their schema id is ignored: JSON describes itself."""
+"""JSON values, plain or in Confluent's framing. A schema only matters for its logical types."""
 
 import json
 from collections.abc import Sequence
@@ -11,6 +11,13 @@ from fluvial.avro.decode_kernel import FRAME
 from fluvial.columns import spans_from_strings
 from fluvial.producers.external.cells import DECODE, Cells, WrittenNumber, cells_of_documents
 from fluvial.producers.external.json_scanner import MAX_DEPTH, NO_PATH, PathTree, ScanMemory, ScanOutput, scan_records
+from fluvial.producers.external.json_schemas import (
+    PAYLOAD,
+    TYPE_NAME,
+    JsonSchemaSource,
+    TypedSchemas,
+    decode_logical_types,
+)
 from fluvial.records import RecordColumns, RowError, Spans
 
 NOT_JSON = "NotJson"
@@ -21,9 +28,26 @@ _DECODER = json.JSONDecoder(parse_float=WrittenNumber, parse_constant=WrittenNum
 class JsonFormat:
     """A `RecordFormat` that uses Python's parser."""
 
+    def __init__(self, schemas: JsonSchemaSource | None = None) -> None:
+        """Without ``schemas``, schema ids are ignored."""
+        self._schemas = None if schemas is None else TypedSchemas(schemas)
+
     def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
-        """Return a dict for each record, and the errors."""
-        return _parse_all(_without_frames(records.value))
+        """Return a dict for each record, and the errors.
+
+        Raises:
+            RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
+        """
+        documents, errors = _parse_all(_without_frames(records.value))
+        schemas = self._schemas.find(records) if self._schemas else {}
+        return [decode_logical_types(document, schemas.get(row)) for row, document in enumerate(documents)], errors
+
+    def may_have_logical_types(self, records: RecordColumns, paths: Sequence[str]) -> bool:
+        """Return whether values at these paths may need `decode`, because a `JsonScanner` only finds their texts."""
+        reads_envelope = any(path.partition(".")[0] == PAYLOAD for path in paths)
+        if reads_envelope and TYPE_NAME.search(records.value.buffer.tobytes()):
+            return True
+        return bool(self._schemas and self._schemas.find(records))
 
 
 class JsonScanner:
@@ -34,7 +58,7 @@ class JsonScanner:
         self._tree = _build_tree(paths)
 
     def scan(self, records: RecordColumns) -> tuple[Cells, list[RowError]]:
-        """Return what `JsonFormat` and `cells_of_documents` do."""
+        """Return what `JsonFormat` and `cells_of_documents` do for records without logical types."""
         values = _without_frames(records.value)
         data = np.append(values.buffer, np.uint8(0))
         data[(values.start + values.length)[values.length >= 0]] = 0

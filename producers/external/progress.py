@@ -75,6 +75,7 @@ class CopyCounts:
         self._converted = 0
         self._unfilled = {field.name for field in converter.mapping.fields} - set(converter.unread)
         self._has_checked_filter = False
+        self._taken_as_utc: set[str] = set()
         self._warned_ms: dict[str, int] = {}
 
     def note_conversion(self, conversion: Conversion) -> None:
@@ -87,6 +88,12 @@ class CopyCounts:
                 self._warned_ms[error_type] = self._now_ms()
                 kept_in = letter_topic(self.topic)
                 log.warning("a record of %s does not fit: %s; kept in %s", source.topic, message, kept_in)
+        for name in sorted(conversion.taken_as_utc - self._taken_as_utc):
+            self._taken_as_utc.add(name)
+            label = self._converter.mapping.describe(name)
+            log.warning(
+                "field %s of %s has wall-clock times, which are taken as UTC: set time_zone", label, source.topic
+            )
         self._unfilled -= conversion.filled
         if self._unfilled and self._converted >= SAMPLE_RECORDS:
             names = ", ".join(map(self._converter.mapping.describe, sorted(self._unfilled)))

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Mapping
 from datetime import UTC
-from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
@@ -13,7 +12,8 @@ from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.avro.schema import UnknownSchemaError
 from fluvial.errors import SchemaError
-from fluvial.producers.external.cells import DECODE
+from fluvial.producers.external.cells import DECODE, CompositeValue
+from fluvial.producers.external.logical_types import EncodedTime, decode_decimal
 from fluvial.producers.external.protobuf_schemas import compile_schema, require_compiler
 from fluvial.records import RecordColumns, RowError
 from fluvial.transport.record_batches import header_values
@@ -27,7 +27,9 @@ _WRAPPERS = ("Double", "Float", "Int64", "UInt64", "Int32", "UInt32", "Bool", "S
 _SPECIAL: dict[str, Callable[[Any], Any]] = {
     "google.protobuf.Timestamp": lambda message: message.ToDatetime(UTC),
     "google.protobuf.Duration": lambda message: message.seconds + message.nanos / 1e9,
-    "confluent.type.Decimal": lambda m: Decimal(int.from_bytes(m.value, "big", signed=True)).scaleb(-m.scale),
+    "confluent.type.Decimal": lambda message: decode_decimal(message.value, message.scale),
+    "google.type.Date": lambda m: CompositeValue(_fields(m), f"{m.year:04}-{m.month:02}-{m.day:02}"),
+    "google.type.TimeOfDay": lambda message: CompositeValue(_fields(message), _format_time_of_day(message)),
     **{f"google.protobuf.{kind}Value": lambda message: message.value for kind in _WRAPPERS},
     **{f"google.protobuf.{kind}": json_format.MessageToDict for kind in ("Struct", "Value", "ListValue")},
 }
@@ -138,8 +140,17 @@ def _fields(message: Any) -> dict[str, Any]:
     return document
 
 
+def _format_time_of_day(message: Any) -> str:
+    seconds = 3_600 * message.hours + 60 * message.minutes + message.seconds
+    return EncodedTime(seconds * 10**9 + message.nanos, "time of day", 1).isoformat()
+
+
 def _plain(field: Any, value: Any) -> Any:
     if field.message_type is not None:
+        # Connect's converter declares this message again in each schema, under that schema's package.
+        if field.message_type.name == "VariableScaleDecimal":
+            parts = _fields(value)
+            return decode_decimal(parts.get("value"), parts.get("scale"))
         convert = _SPECIAL.get(field.message_type.full_name)
         return _fields(value) if convert is None else convert(value)
     if field.enum_type is not None and value in field.enum_type.values_by_number:

@@ -117,6 +117,18 @@ class Registry:
                 references += imported.references or ()
         return schema.schema_str, imports
 
+    def json_schema_by_id(self, schema_id: int | UUID) -> str:
+        """Return the text of a JSON Schema.
+
+        Raises:
+            UnknownSchemaError, RegistryUnavailableError: see `by_id`.
+            SchemaError: it is another kind of schema.
+        """
+        schema = self._fetch(schema_id)
+        if schema.schema_type != "JSON":
+            raise SchemaError(f"it is {schema.schema_type or 'AVRO'}, not a JSON Schema")
+        return str(schema.schema_str)
+
     def schema_type(self, schema_id: int | UUID) -> str:
         """Return AVRO, PROTOBUF or JSON.
 

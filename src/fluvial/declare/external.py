@@ -37,6 +37,7 @@ class External:
         time_zone: the zone of times that have none.
         time_unit: the unit of epoch numbers; by default it follows from their size.
         time_format: the format of times, if they are neither ISO 8601 nor epoch numbers, such as ``%d.%m.%Y %H:%M``.
+        logical_types: the type of Kafka Connect or Debezium at each path, where no schema names it.
         nulls: texts and numbers that stand for a missing number or time.
         values: the path of an object ("" is the record); each number in it becomes an event with ``metric`` and ``value``.
         units: with ``values``, the ``unit`` of each measure, by its last name.
@@ -55,6 +56,7 @@ class External:
     time_zone: str | None = None
     time_unit: TimeUnit = "auto"
     time_format: str | None = None
+    logical_types: Mapping[str, str] = field(default_factory=dict, hash=False)
     nulls: Sequence[str] = field(default=(), hash=False)
     values: str | None = None
     units: Mapping[str, str] = field(default_factory=dict, hash=False)
@@ -81,6 +83,7 @@ class External:
         self._check_mapping("fields", str, '{"store": "shop.id"}')
         self._check_mapping("constants", str | int | float, '{"site": "barn"}')
         self._check_mapping("where", str | int | list | tuple, '{"type": "created"}')
+        self._check_mapping("logical_types", str, '{"after.day": "io.debezium.time.Date"}')
         self._check_mapping("units", str, '{"temp": "°C"}')
         self._check_mapping("texts", int | float, '{"on": 1, "off": 0}')
         for name in ("nulls", "ignore"):
