@@ -16,9 +16,12 @@ from fluvial.declare.topics import Topic
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, times_from_text
 from fluvial.producers.convert.values import hold_numbers
-from fluvial.producers.external.cells import RecordFormat, cell_text
+from fluvial.producers.external.cells import RecordFormat, cell_text, is_object
 from fluvial.producers.external.conversion import Converter
+from fluvial.producers.external.json_schemas import PAYLOAD, is_envelope
+from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
+from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.records import RecordColumns
 
@@ -38,6 +41,15 @@ _TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "c
 _ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
 # A sample of these may have only whole numbers by chance.
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
+CHANGES_NOTE = (
+    "in change data, a sum over the records adds up every version of a row, also of deleted rows. So this pipeline only "
+    "counts changes. For current totals, keep each row with Latest() and use GROUP BY in `fluvial sql`: "
+    "docs/external-topics.md#change-data"
+)
+UNTYPED_NOTE = (
+    "these records may not name their logical types: a DATETIME column then looks like a time in UTC, a DATE like a "
+    "number, and a DECIMAL like a text. Declare such columns with logical_types="
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,10 +85,16 @@ class Suggestion:
     group: str | None
     total: str | None
     notes: Sequence[str]
+    kind: TopicKind = EVENTS
 
 
 def suggest(
-    source: str, name: Format, record_format: RecordFormat, batches: Sequence[RecordColumns], time_zone: str | None
+    source: str,
+    name: Format,
+    record_format: RecordFormat,
+    batches: Sequence[RecordColumns],
+    time_zone: str | None,
+    cleanup_policy: str | None = None,
 ) -> Suggestion:
     """Return a declaration that fits the records of the topic ``source``.
 
@@ -85,8 +103,13 @@ def suggest(
     """
     documents, keys, timestamps = _decode(source, record_format, batches)
     notes: list[str] = []
-    fields = _infer_fields(documents, notes)
-    time = _choose_time(source, fields, timestamps, notes)
+    kind = _find_topic_kind(documents, batches, cleanup_policy)
+    if kind.has_changes:
+        notes.append(CHANGES_NOTE)
+    if kind.has_logical_types and name != "avro" and not any(map(is_envelope, documents)):
+        notes.append(UNTYPED_NOTE)
+    fields = _infer_fields([{PAYLOAD: d[PAYLOAD]} if is_envelope(d) else d for d in documents], notes)
+    time = _find_field(fields, kind.changed_at, "time") or _choose_time(source, fields, timestamps, notes)
     fields += [] if time in fields else [time]
     key = _choose_key(fields, keys, notes)
     fields += [] if key is None or key in fields else [key]
@@ -100,9 +123,25 @@ def suggest(
     schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}
     notes.append(_try_on_sample(Converter(topic, schema, record_format, 0), batches))
     groups = [f for f in fields if f.kind == "string" and f.is_required and 1 < len(set(f.texts)) <= MAX_GROUPS]
-    group = min(groups, key=lambda f: len(set(f.texts)), default=None)
-    total = next((f.name for f in fields if f.kind == "double"), None)
-    return Suggestion(topic, schema, group.name if group else None, total, notes)
+    group = _find_field(fields, kind.operation, "string") or min(groups, key=lambda f: len(set(f.texts)), default=None)
+    total = None if kind.has_changes else next((f.name for f in fields if f.kind == "double"), None)
+    return Suggestion(topic, schema, group.name if group else None, total, notes, kind)
+
+
+def _find_topic_kind(
+    documents: Sequence[dict[str, Any]], batches: Sequence[RecordColumns], cleanup_policy: str | None
+) -> TopicKind:
+    if (kind := find_change_format(documents)) is not None:
+        return kind
+    if "compact" in (cleanup_policy or ""):
+        return COMPACTED
+    has_tombstones = any(((records.value.length < 0) & (records.key.length >= 0)).any() for records in batches)
+    return WITH_TOMBSTONES if has_tombstones else EVENTS
+
+
+def _find_field(fields: Sequence[InferredField], path: str, kind: Kind) -> InferredField | None:
+    """Return the field that all records have at a path, which may be in an envelope."""
+    return next((f for f in fields if f.path in (path, f"{PAYLOAD}.{path}") and f.kind == kind and f.is_required), None)
 
 
 def _decode(
@@ -143,17 +182,17 @@ def _infer_fields(documents: Sequence[dict[str, Any]], notes: list[str]) -> list
 
 
 def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
-    if isinstance(value, dict) and depth < MAX_DEPTH:
+    if is_object(value) and depth < MAX_DEPTH:
         for name, inner in value.items():
             yield from _leaves(inner, f"{path}.{name}" if depth else name, depth + 1)
-    elif value is not None and not isinstance(value, dict):
+    elif value is not None and not is_object(value):
         yield path, value
 
 
 def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | None:
     if any(isinstance(value, list) for value in values):
         items = [item for value in values for item in (value if isinstance(value, list) else [value])]
-        if any(isinstance(item, dict | list) for item in items):
+        if any(is_object(item) or isinstance(item, list) for item in items):
             notes.append(f"{path!r} is a list of objects and left out: explode={path!r} makes an event of each")
             return None
         return "doubles" if items and all(map(_is_number, items)) else "strings"
@@ -164,6 +203,8 @@ def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | No
     if any(isinstance(value, bytes) for value in values) and not all(map(_is_text, texts)):
         notes.append(f"{path!r} has bytes that are no text, and is left out")
         return None
+    if all(isinstance(value, EncodedTime) for value in values):
+        return "string" if values[0].kind == "time of day" else "time"
     if _most(isinstance(value, bool) for value in values):
         return "boolean"
     is_numeric = _most(map(_is_number, values))
@@ -271,7 +312,7 @@ def _most(flags: Any) -> bool:
 
 
 def _is_number(value: Any) -> bool:
-    return isinstance(value, int | float | Decimal) and not isinstance(value, bool)
+    return isinstance(value, int | float | Decimal) and not isinstance(value, bool | EncodedTime)
 
 
 def _has_only_digits(text: bytes) -> bool:

@@ -4,7 +4,11 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
+from typing import Any
 from uuid import UUID
+
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import ConfigResource
 
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
@@ -56,6 +60,17 @@ async def read_sample(kafka: KafkaSettings, topic: str, size: int) -> list[Recor
                     unfinished -= {place} if batch.next_offset >= bounds[place][1] else set()
             bounds, length = {place: (bounds[place][0], start) for place, start in starts.items()}, 2 * length
     return batches
+
+
+def read_cleanup_policy(kafka: KafkaSettings, topic: str) -> str | None:
+    """Return a topic's ``cleanup.policy``; None if Kafka does not tell, as to a user who may only read it. Blocking."""
+    admin: Any = admin_client(kafka, {"log_level": 2})
+    resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
+    try:
+        config = admin.describe_configs([resource], request_timeout=ANSWER_SECONDS)[resource].result()
+    except KafkaException:
+        return None
+    return str(config["cleanup.policy"].value) if "cleanup.policy" in config else None
 
 
 def _count_values(batches: Sequence[RecordColumns]) -> int:

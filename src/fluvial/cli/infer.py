@@ -35,14 +35,16 @@ def infer(
     from fluvial.cli.settings import settings_for
     from fluvial.producers.external.conversion import record_format
     from fluvial.producers.external.inference import suggest
-    from fluvial.producers.external.sampling import detect_format, read_sample
+    from fluvial.producers.external.sampling import detect_format, read_cleanup_policy, read_sample
 
     settings = settings_for({})
     batches = asyncio.run(read_sample(settings.kafka, topic, sample))
+    cleanup_policy = read_cleanup_policy(settings.kafka, topic)
     with Registry(settings.registry) as registry:
         name = detect_format(topic, batches, registry.schema_type)
-        suggestion = suggest(topic, name, record_format(name, registry), batches, timezone)
+        suggestion = suggest(topic, name, record_format(name, registry), batches, timezone, cleanup_policy)
     typer.echo(declaration_text(suggestion), nl=False)
+    typer.echo(f"note: {topic} seems to have {suggestion.kind.description}, as {name}", err=True)
     for note in suggestion.notes:
         typer.echo(f"note: {note}", err=True)
 
@@ -54,6 +56,7 @@ def declaration_text(suggestion: "Suggestion") -> str:
     table = re.sub(r"\W", "_", source.topic).lower().lstrip("_0123456789")[:40] or "events"
     paths = [f"            {_literal(name)}: {_literal(path)}," for name, path in source.fields.items()]
     aggregates = '"count": Count()' + (f', "total": Sum({_literal(total)})' if total else "")
+    warning = f"# The topic has {suggestion.kind.description}: each change is an event, so sums count a row repeatedly."
     lines = [
         "from datetime import timedelta",
         "",
@@ -78,6 +81,7 @@ def declaration_text(suggestion: "Suggestion") -> str:
         *([f"        time_zone={_literal(source.time_zone)},"] if source.time_zone else []),
         "    ),",
         ")",
+        *([warning] if suggestion.kind.has_changes else []),
         "PER_HOUR = Pipeline(",
         "    source=EVENTS,",
         f"    key={_literal(suggestion.group) if suggestion.group else '()'},",

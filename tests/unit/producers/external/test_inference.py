@@ -109,3 +109,45 @@ def test_the_format_is_detected(value: bytes, expected: str) -> None:
 def test_other_topics_are_refused(value: bytes | None, message: str) -> None:
     with pytest.raises(InferenceError, match=message):
         detect_format("t", [source_records([value])], str)
+
+
+CHANGE = {"before": None, "after": {"id": 1, "amount": 9.5, "created": NOON}, "op": "c", "source": {"ts_ms": NOON_MS}}
+
+
+@pytest.mark.parametrize(
+    ("document", "kind", "group", "event_time"),
+    [
+        (CHANGE, "Debezium", "op", "source_ts_ms"),
+        ({"schema": {"type": "struct"}, "payload": CHANGE}, "Debezium", "payload_op", "payload_source_ts_ms"),
+        ({"id": 1, "amount": 9.5, "at": NOON, "__deleted": "false"}, "flattened", None, "at"),
+        ({"database": "a", "table": "b", "type": "insert", "ts": NOON_MS, "data": {"x": 0.5}}, "Maxwell", "type", "ts"),
+    ],
+)
+def test_change_data_gets_a_warning_and_no_sum(
+    document: dict[str, Any], kind: str, group: str | None, event_time: str
+) -> None:
+    suggestion = suggested([document])
+    assert "Sum" not in declaration_text(suggestion)
+    assert kind in suggestion.kind.description
+    assert "every version of a row" in suggestion.notes[0]
+    assert (suggestion.group, suggestion.topic.event_time) == (group, event_time)
+    assert "schema_type" not in declaration_text(suggestion)
+
+
+def test_tombstones_and_compaction_show_that_records_replace_each_other() -> None:
+    order = {"id": 1, "amount": 9.5, "at": NOON}
+
+    def suggest_total(values: list[Any], cleanup_policy: str) -> str | None:
+        return suggest("orders", "json", JsonFormat(), [source_records(values)], None, cleanup_policy).total
+
+    assert suggest_total([order], "delete") == "amount"
+    assert suggest_total([order], "compact,delete") is None
+    assert suggest_total([order, PlainRecord(1, -1, b"1", None)], "delete") is None
+
+
+def test_logical_types_decide_the_types_of_fields() -> None:
+    types = {"sold": "io.debezium.time.Timestamp", "due": "io.debezium.time.Date", "opens": "io.debezium.time.Time"}
+    schema = {"type": "struct", "fields": [{"field": field, "name": name} for field, name in types.items()]}
+    suggestion = suggested([{"schema": schema, "payload": {"sold": NOON_MS, "due": 20_514, "opens": 0}}])
+    assert [field["type"] for field in suggestion.schema["fields"]] == [TIME, TIME, "string"]
+    assert "without a zone" in " ".join(suggestion.notes)
