@@ -18,12 +18,13 @@ from fluvial.producers.convert.mapping import PayloadError, PayloadMapping
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import RecordFormat, cells_of_documents, find_value
+from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter, EventOrigins, list_ids
 from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat, JsonScanner
 from fluvial.producers.external.logical_types import decode_paths
 from fluvial.producers.files.record_paths import explode
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
-from fluvial.records import I64, Column, Longs, RecordColumns, RowError, Spans, is_null, take
+from fluvial.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.settings import Settings
 from fluvial.transport.dead_letters import DeadLetter, dead_letters
 
@@ -76,18 +77,27 @@ class Converter:
         record_format: RecordFormat,
         schema_id: int,
         privacy: PrivacyRules = NO_PRIVACY_RULES,
+        *,
+        erased: ErasedIdFilter = NO_ERASED_IDS,
     ) -> None:
         """``schema`` and ``schema_id`` are those of the events."""
         assert topic.source is not None
         self.topic, self.source = topic, topic.source
         self.unread = privacy.dropped
-        self.mapping = FieldMapping(topic, schema, self.unread)
+        self.mapping = FieldMapping(topic, schema, self.unread, [path for _, path in erased.places if path])
+        self.schema = schema
+        self._schema_id = schema_id
+        self._erased = erased
         self._format = record_format
         self._encoder = Encoder(schema, schema_id)
         self._privacy = privacy
         self._measures = self._measure_mapping()
         is_one_event = self.source.explode is None and self.source.values is None
         self._scanner = JsonScanner(self.mapping.paths) if self.source.format == "json" and is_one_event else None
+
+    def without_erased(self, erased: ErasedIdFilter) -> "Converter":
+        """Return a converter that skips the events and dead letters of erased ids."""
+        return Converter(self.topic, self.schema, self._format, self._schema_id, self._privacy, erased=erased)
 
     def convert(self, records: RecordColumns) -> Conversion:
         """Convert records. If one of a record's events is invalid, it has none.
@@ -103,6 +113,11 @@ class Converter:
         columns = self._privacy.apply(with_normal_hashtags(columns), self.mapping.fields)
         all_keys = as_key_text(columns[self.topic.key]) if self.topic.key else repeat_text(None, len(documents.row))
         is_usable[[error.row for error in field_errors]] = False
+        if self._erased.may_apply(records):
+            is_erased = self._find_erased(documents, columns)
+            is_selected &= ~is_erased
+            erased_rows = set(documents.row[is_erased].tolist())
+            field_errors = [error for error in field_errors if error.row not in erased_rows]
         chosen = np.flatnonzero(is_selected & is_usable[documents.row])
         if len(chosen) < len(documents.row):
             columns = {name: take(column, chosen) for name, column in columns.items()}
@@ -120,6 +135,21 @@ class Converter:
         letters = self._dead_letters(documents, errors, all_keys)
         taken_as_utc = self.mapping.find_taken_as_utc(documents)
         return Conversion(len(records), events, errors, letters, skipped, _filled_fields(columns), taken_as_utc)
+
+    def _find_erased(self, documents: Documents, columns: Mapping[str, Column]) -> Mask:
+        """Return which documents have an erased id: in its field, or at the path that this field had then."""
+        times = columns[self.topic.event_time]
+        assert isinstance(times, Longs)
+        records = documents.records
+        is_erased = np.zeros(len(documents.row), np.bool_)
+        for name, path in self._erased.places:
+            candidates = [list_ids(columns[name])] if name in columns else []
+            if path:
+                candidates.append((np.arange(len(is_erased)), self.mapping.fill_template(documents, path)))
+            for rows, ids in candidates:
+                origins = EventOrigins(records.partition, records.offset[documents.row[rows]], times.values[rows])
+                is_erased[rows[self._erased.find_erased(name, ids, origins)]] = True
+        return is_erased
 
     def _decode(self, records: RecordColumns) -> tuple[Documents, list[RowError]]:
         if self._scanner is not None and not self._may_have_logical_types(records):
@@ -164,7 +194,7 @@ class Converter:
         if source.values is None:
             return None
         # What another field reads is no measure.
-        others = [path for path in self.mapping.paths if path not in MEASURE_PATHS.values()]
+        others = [path for path in self.mapping.declared_paths if path not in MEASURE_PATHS.values()]
         return PayloadMapping(
             values=source.values,
             fields={path: f"{{{path}}}" for path in others},

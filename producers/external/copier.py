@@ -9,6 +9,7 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
@@ -20,22 +21,26 @@ from fluvial.avro.schema import DatumWriter, RegistryUnavailableError
 from fluvial.errors import (
     CorruptRecordBatchError,
     DeadLetterLimitError,
+    FluvialError,
     ProvisioningError,
     PublishError,
     TransportError,
 )
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.election import Election
+from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
+from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.producers.external.positions import Position, read_position
 from fluvial.producers.external.progress import Completeness, CopyCounts, offsets_between
-from fluvial.producers.external.resuming import resume
+from fluvial.producers.external.resuming import continue_history, resume
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.producers.external.time_order import Portion, TimeOrder
 from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
-from fluvial.settings import Settings
+from fluvial.settings import KafkaSettings, Settings
 from fluvial.transport.admin import ANSWER_SECONDS, RIGHTS_HINT, TopicShape, admin_client, topic_shapes
 from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord, Publisher
@@ -51,11 +56,15 @@ CONVERTING_THREADS = 2
 COMMIT_SECONDS = 0.2
 # Readers of the event topic wait at most this long for the open transaction of a copier that is gone and has no successor.
 TRANSACTION_SECONDS = 60.0
-# How often the topics are checked for new partitions.
+# How often the topics are checked for new partitions, and the position for a change by `fluvial apply`.
 WATCH_SECONDS = 5.0
 RETRY_SECONDS = 2.0
 # A fenced transaction succeeds at the next attempt, one that Kafka refuses never does.
 MAX_FAILED_TRANSACTIONS = 5
+
+
+class CopySuspendedError(FluvialError):
+    """`fluvial apply` is replacing a copy, or has deployed another declaration of it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +97,7 @@ class Copier:
         self.progress: Completeness | None = None
         self._kafka, self._worker = settings.kafka, settings.worker
         self._converter = converter
+        self._declared = CopyDeclaration.of(converter.topic, converter.schema)
         self._letter_writer = letter_writer
         self._accepted = accepted
         self._id = copier_id(settings.kafka, self.topic)
@@ -96,6 +106,8 @@ class Copier:
         self._failure: str | None = None
         self._failed_transactions = 0
         self._writes_ticks = True
+        self._has_warned = False
+        self._suspension: str | None = None
 
     def check_topics(self) -> dict[str, TopicShape]:
         """Return the shapes of the topics that it uses. Blocking.
@@ -118,8 +130,8 @@ class Copier:
         return shapes
 
     def not_ready_reason(self) -> str | None:
-        """Return why the copier is not ready, or None. One that stands by is ready."""
-        return self._failure and f"copying {self.source} has failed: {self._failure}"
+        """Return why the copier is not ready, or None. One that stands by for another copier is ready."""
+        return self._suspension or (self._failure and f"copying {self.source} has failed: {self._failure}")
 
     async def run(self) -> NoReturn:
         """Copy until cancelled. It waits for servers that are unavailable.
@@ -127,6 +139,30 @@ class Copier:
         Raises:
             FluvialError: it cannot continue without an operator.
         """
+        while True:
+            try:
+                await self._take_part()
+            except CopySuspendedError as e:
+                log.warning("%s. `fluvial plan` shows the state of the deployment", e.message)
+                self._suspension = e.message
+            # Outside the group, so that a copier with the deployed declaration is elected.
+            while self._suspension:
+                await asyncio.sleep(RETRY_SECONDS)
+                with suppress(CopySuspendedError, TransportError):
+                    await self._read_own_position()
+                    self._suspension = None
+
+    async def _read_own_position(self) -> Position | None:
+        """Return the stored position, or raise `CopySuspendedError` if this copier must not continue it."""
+        stored = await read_position(self._kafka, self.topic)
+        if stored is not None and (reason := stored.history.standby_reason(self._declared)):
+            raise CopySuspendedError(f"{self.source} is not copied into {self.topic}: {reason}", hint=APPLY_HINT)
+        if stored is not None and not self._has_warned and stored.history.differing_from(self._declared):
+            self._has_warned = True
+            log.warning("the events of %s were copied by another declaration: %s", self.topic, APPLY_HINT)
+        return stored
+
+    async def _take_part(self) -> NoReturn:
         async with Election(self._kafka, self._id, self.source) as election:
             while True:
                 self._failure = None
@@ -143,13 +179,8 @@ class Copier:
         """
         self._writes_ticks = False
         started_ms, shapes = _now_ms(), await asyncio.to_thread(self.check_topics)
-        await first_of(self.run(), self._wait_until_copied(shapes, report))
-        async with Publisher(self._kafka) as publisher:
-            instant = min(started_ms, (await broker_clock(publisher, self.topic))()) - DELAY_MS
-            partitions = range(shapes[self.topic].partitions)
-            await publisher.publish_records(
-                self.topic, [partition_tick(partition, instant) for partition in partitions]
-            )
+        await first_of(self._take_part(), self._wait_until_copied(shapes, report))
+        await announce_copied(self._kafka, self.topic, shapes[self.topic].partitions, started_ms)
 
     async def _wait_until_copied(self, shapes: Mapping[str, TopicShape], report: Callable[[int], None]) -> None:
         async with LogReader(self._kafka, {self.source}) as reader:
@@ -159,7 +190,7 @@ class Copier:
             if self.progress is not None:
                 offsets = self.progress.offsets
             else:
-                stored = await read_position(self._kafka, self.topic)
+                stored = await self._read_own_position()
                 offsets = stored.offsets if stored and (stored.source_id, stored.topic_id) == ids else {}
             report(remaining := offsets_between(offsets, ends))
             if offsets and not remaining:
@@ -185,21 +216,26 @@ class Copier:
     async def _copy_until_change(self, election: Election) -> None:
         """Copy until a topic gets more partitions or is recreated."""
         shapes = await asyncio.to_thread(self.check_topics)
+        await self._read_own_position()  # before it fences `fluvial apply`
+        erasures = await asyncio.to_thread(read_erased_ids, self._kafka, self._converter.topic)
+        self._converter = self._converter.without_erased(ErasedIdFilter(erasures, shapes[self.source].id))
         async with (
             TransactionalPublisher(self._kafka, self._id, timeout_seconds=TRANSACTION_SECONDS) as publisher,
             LogReader(self._kafka, {self.source}, partition_bytes=FETCH_BYTES) as reader,
         ):
             # Only now is the last transaction of the predecessor committed or aborted.
-            stored = await read_position(self._kafka, self.topic)
+            stored = await self._read_own_position()
             firsts, ends = await self._bounds(reader, shapes)
             current = Position(self.source, shapes[self.source].id, shapes[self.topic].id, firsts)
             position = resume(stored, current, ends, self._converter.source.start, self._accepted)
+            position = replace(position, history=continue_history(stored, position, self._declared))
             reader.start({(self.source, partition): offset for partition, offset in position.offsets.items()})
             ratio, run = self._worker.dead_letter_ratio, self._worker.dead_letter_run
             limits = {partition: DeadLetterLimit(ratio=ratio, run=run) for partition in ends}
             order = TimeOrder(position.offsets, ends)
             session = _Session(publisher, reader, election, shapes, position, order, Completeness(_now_ms), limits)
-            if position != stored:
+            # A changed history is stored with the first records that it concerns.
+            if stored is None or not stored.history.declarations or replace(position, history=stored.history) != stored:
                 await self._commit(session, Portion(None, (), position.offsets))
             session.progress.note_commit(position.offsets)
             election.report(position.offsets)
@@ -262,10 +298,7 @@ class Copier:
 
     async def _commit(self, session: _Session, portion: Portion) -> None:
         publisher, events = session.publisher, portion.events
-        if events is not None:
-            await publisher.publish(self.topic, events.keys, events.values)
-        letters = [ProducerRecord(letter.key, self._letter_writer.write(letter.fields)) for letter in portion.letters]
-        await publisher.publish_records(self._letter_topic, letters)
+        await publish_portion(publisher, self.topic, portion, self._letter_writer)
         position = replace(session.position, offsets=portion.offsets)
         await publisher.publish_records(position_topic(self.topic), [position.as_record()])
         await publisher.flush()
@@ -301,6 +334,22 @@ class Copier:
             await asyncio.sleep(WATCH_SECONDS)
             if await asyncio.to_thread(self.check_topics) != shapes:
                 return
+            await self._read_own_position()
+
+
+async def publish_portion(publisher: Publisher, topic: str, portion: Portion, letter_writer: DatumWriter) -> None:
+    """Pass the events and dead letters of the copy ``topic`` to a publisher."""
+    if portion.events is not None:
+        await publisher.publish(topic, portion.events.keys, portion.events.values)
+    letters = [ProducerRecord(letter.key, letter_writer.write(letter.fields)) for letter in portion.letters]
+    await publisher.publish_records(letter_topic(topic), letters)
+
+
+async def announce_copied(kafka: KafkaSettings, topic: str, partitions: int, until_ms: int) -> None:
+    """Write one tick to each partition of a copy that has all that its source had at a time."""
+    async with Publisher(kafka) as publisher:
+        instant = min(until_ms, (await broker_clock(publisher, topic))()) - DELAY_MS
+        await publisher.publish_records(topic, [partition_tick(partition, instant) for partition in range(partitions)])
 
 
 def _now_ms() -> int:

@@ -58,20 +58,25 @@ class FieldMapping:
     Attributes:
         fields: those of its event.
         paths: what it reads from the values of records, in the order of `Cells`.
+        declared_paths: those of them that the declaration names.
         logical_types: the declared ones, by path.
 
     Raises:
         PipelineError: the declaration cannot work.
     """
 
-    def __init__(self, topic: Topic, schema: Mapping[str, Any], unread: Collection[str] = ()) -> None:
-        """``unread`` are fields that get their default."""
+    def __init__(
+        self, topic: Topic, schema: Mapping[str, Any], unread: Collection[str] = (), templates: Collection[str] = ()
+    ) -> None:
+        """``unread`` are fields that get their default. ``templates`` are those for `fill_template`."""
         assert topic.source is not None
         self._topic, self._external = topic, topic.source
         self.fields = event_fields(schema)
         self._rules = self._time_rules()
         self._sources = [self._find_source(field, unread) for field in self.fields]
         paths = [*(path for source in self._sources for path in source.parts[1::2]), *self._external.where]
+        self.declared_paths = tuple(dict.fromkeys(path for path in paths if not _is_metadata(path)))
+        paths += [path for template in templates for path in template_parts(template)[1::2]]
         self.paths = tuple(dict.fromkeys(path for path in paths if not _is_metadata(path)))
         self.logical_types = self._parse_logical_types()
         self._accepted = {
@@ -106,6 +111,11 @@ class FieldMapping:
                 if (row := int(documents.row[document])) not in errors:
                     errors[row] = _describe_error(row, source, invalid.reason(document), cells[document].as_py())
         return columns, list(errors.values())
+
+    def fill_template(self, documents: Documents, template: str) -> list[bytes | None]:
+        """Return the text of a path, or of a text with paths in braces, for each document."""
+        source = _Source(EventField(template, "text"), tuple(template_parts(template)), template)
+        return list(self._read(documents, source, InvalidRows(len(documents.row))).to_pylist())
 
     def describe(self, name: str) -> str:
         """Return the name of a field, with its path if that differs."""

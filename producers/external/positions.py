@@ -3,13 +3,16 @@
 Offsets of a consumer group would not do: Kafka deletes them after a week without members, and the copy would begin again.
 """
 
+import asyncio
 import json
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, field
 
 from fluvial.errors import CheckpointError
+from fluvial.producers.external.history import CopyHistory
 from fluvial.producers.external.names import position_topic
 from fluvial.settings import KafkaSettings
+from fluvial.transport.erased import existing_topics
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.reading import LogReader
 
@@ -27,6 +30,7 @@ class Position:
     source_id: str
     topic_id: str
     offsets: Mapping[int, int]
+    history: CopyHistory = field(default_factory=CopyHistory)
 
     def as_record(self) -> ProducerRecord:
         """Return the record that stores it."""
@@ -57,13 +61,21 @@ async def read_position(kafka: KafkaSettings, topic: str) -> Position | None:
     return None
 
 
+def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, Position]:
+    """Return the positions of those event topics that have one. Blocking; see `read_position`."""
+    existing = existing_topics(kafka) if topics else frozenset()
+    found = {topic: asyncio.run(read_position(kafka, topic)) for topic in topics if position_topic(topic) in existing}
+    return {topic: position for topic, position in found.items() if position is not None}
+
+
 def _parse(value: bytes, topic: str) -> Position:
     try:
         stored = json.loads(value)
         if stored["version"] != VERSION:
             raise ValueError(f"it has version {stored['version']}")
         offsets = {int(partition): int(offset) for partition, offset in stored["offsets"].items()}
-        return Position(stored["source"], stored["source_id"], stored["topic_id"], offsets)
+        history = CopyHistory.parse(stored["history"]) if "history" in stored else CopyHistory(is_assumed=True)
+        return Position(stored["source"], stored["source_id"], stored["topic_id"], offsets, history)
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise CheckpointError(
             f"cannot read the last record of {topic}: {e}", hint="use the version of fluvial that has written it"

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 from fluvial.declare.external import Start
 from fluvial.errors import FluvialError
+from fluvial.producers.external.history import CopyDeclaration, CopyHistory
 from fluvial.producers.external.positions import Position
 from fluvial.transport.gaps import AcceptedGaps, Gap
 
@@ -48,6 +49,23 @@ def resume(
     for partition in ends:
         accepted.settle(current.source, partition)
     return position
+
+
+def continue_history(stored: Position | None, resumed: Position, declared: CopyDeclaration) -> CopyHistory:
+    """Return the history of a copy that a copier with this declaration continues from the ``resumed`` position."""
+    if stored is None:
+        return CopyHistory().restarted(declared, resumed.offsets)
+    history = stored.history
+    is_empty = all(offset == history.first_offset(partition) for partition, offset in stored.offsets.items())
+    # Only a new copy reads what start="latest" has skipped.
+    has_same_start = all(other.options.get("start") == declared.options.get("start") for other in history.declarations)
+    if stored.topic_id != resumed.topic_id:
+        return history.restarted(declared, resumed.offsets)
+    if is_empty and has_same_start and not history.has_other_source:
+        return history.restarted(declared, resumed.offsets)
+    if (stored.source, stored.source_id) != (resumed.source, resumed.source_id):
+        history = replace(history, first_offsets=(), has_other_source=True)
+    return history.including(declared)
 
 
 def _require_new_source_accepted(

@@ -16,6 +16,7 @@ from fluvial.change.compare import (
     removed_pipelines,
     rule_notes,
 )
+from fluvial.change.copies import INTERRUPTED, CopyChange, CopyPlanner, NewCopy, PlanSources
 from fluvial.change.deployed import read_deployed
 from fluvial.change.reach import Cut, horizon_of, now_ms
 from fluvial.change.rebuilds import RebuildPlanner, widest
@@ -25,6 +26,7 @@ from fluvial.change.stored_rows import ALL_TIMES, StoredRows, TableSummary, numb
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.windows import AlignedWindow
+from fluvial.producers.external.positions import read_positions
 from fluvial.provision.alterations import TableChange, compare_table
 from fluvial.provision.tables import table_spec
 from fluvial.replay.recompute import WindowRange
@@ -35,7 +37,8 @@ from fluvial.timestamps import iso_from_ms
 from fluvial.transport.deployment import Deployment, Horizon, Rebuild, Status
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
-Action = Literal["add", "rebuild", "finish", "remove"]
+# "copy": the declaration of an external topic has changed.
+Action = Literal["copy", "add", "rebuild", "finish", "remove"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +47,11 @@ class PlanOptions:
 
     Attributes:
         incomplete: also recompute the windows that lack deleted events.
-        rebuild: pipelines to rebuild although they have not changed.
+        rebuild: pipelines to rebuild, and external topics to copy again, although they have not changed.
         drop_removed: drop the tables of removed pipelines.
         waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
         workers_lack_archive: others will do the work, and their settings do not name the archive.
+        keep_copies: changes of external topics only apply to records that are not copied yet.
     """
 
     incomplete: bool = False
@@ -55,11 +59,12 @@ class PlanOptions:
     drop_removed: bool = False
     waits: bool = True
     workers_lack_archive: bool = False
+    keep_copies: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """What happens to a pipeline or a declared rekeyed topic.
+    """What happens to a pipeline, a declared rekeyed topic, or the copy of an external topic.
 
     Attributes:
         name: its name.
@@ -91,6 +96,7 @@ class ChangePlan:
         notes: changes that only need a restart of the services.
         lost_topics: those whose checkpoints do not fit their logs.
         dropped_tables: of removed pipelines.
+        copies: what happens to the changed external topics.
     """
 
     changes: tuple[Change, ...] = ()
@@ -99,6 +105,7 @@ class ChangePlan:
     notes: tuple[str, ...] = ()
     lost_topics: tuple[str, ...] = ()
     dropped_tables: tuple[str, ...] = ()
+    copies: tuple[CopyChange, ...] = ()
 
     @property
     def has_losses(self) -> bool:
@@ -147,13 +154,18 @@ class _ChangePlanner:
         # Of tables whose rows no checkpoint or log accounts for.
         self._summaries: dict[str, TableSummary | None] = {}
         self._lost_generations: dict[str, int] = {}
+        self._sources = PlanSources(settings, catalog, registry, self._deployed, rows)
+        self._external = {topic.name: topic for topic in catalog.external_topics(settings.worker.pipelines)}
+        self._copies: list[CopyChange] = []
+        self._new_copies: dict[str, NewCopy] = {}
 
     def plan(self) -> ChangePlan:
         """Return the plan."""
+        changes = self._plan_copies()
         self._find_lost_stores()
         self._find_changed_declarations()
         reasons = self._extend_reasons()
-        rebuilds, changes = dict(self._deployment.rebuilds), []
+        rebuilds = dict(self._deployment.rebuilds)
         status: Status = "paused" if reasons or any(map(self._uses_archive, self._added)) else "log"
         for step in self._steps.values():
             if step.name in reasons or step.name in self._added:
@@ -177,9 +189,43 @@ class _ChangePlanner:
             tuple(rule_notes(self._plans, self._catalog.alerts, self._deployed)),
             tuple(self._lost_topics),
             tuple(dropped),
+            tuple(self._copies),
         )
 
     # --- reasons
+
+    def _plan_copies(self) -> list[Change]:
+        changes = []
+        for name, position in read_positions(self._settings.kafka, self._external).items():
+            planner = CopyPlanner(self._sources, self._external[name], position)
+            is_named = name in self._named_topics().values()
+            reasons = planner.find_reasons() + (["--rebuild names it"] if is_named else [])
+            if not reasons and self._awaits_new_copy(name):
+                reasons.append(INTERRUPTED)
+            if not reasons:
+                continue
+            copy = planner.plan_kept_copy() if self._options.keep_copies and not is_named else planner.plan_new_copy()
+            self._copies.append(copy)
+            changes.append(Change(name, "copy", 0, tuple(reasons), copy.effects, losses=copy.losses))
+            if copy.new_copy is not None:
+                self._new_copies[name] = copy.new_copy
+                self._rebuilds.expect_new_copy(name, copy.new_copy.cut)
+                self._lost_topics.append(name)
+                for step in self._steps.values():
+                    if name in step.input_topics and not step.upstream:
+                        self._add_reason(step.name, _copy_reason(name))
+        return changes
+
+    def _awaits_new_copy(self, topic: str) -> bool:
+        """Return whether a rebuild is recorded whose first offsets were to come from a new copy."""
+        paused = [rebuild for rebuild in self._deployment.rebuilds.values() if rebuild.status == "paused"]
+        parts = [part for rebuild in paused for part in rebuild.by_topic() if part.topic == topic]
+        return any(part.end_offsets and not part.first_offsets for part in parts)
+
+    def _named_topics(self) -> dict[str, str]:
+        """Return the full names of the external topics among those to rebuild. A pipeline of the same name comes first."""
+        names = {name: self._settings.kafka.topic(name) for name in self._options.rebuild if name not in self._steps}
+        return {name: topic for name, topic in names.items() if topic in self._external}
 
     def _find_lost_stores(self) -> None:
         for topic in self._plans:
@@ -214,7 +260,8 @@ class _ChangePlanner:
             event_topics.add(topic)
 
     def _find_changed_declarations(self) -> None:
-        self._catalog.select(",".join(self._options.rebuild))  # fails for unknown names
+        named = [name for name in self._options.rebuild if name not in self._named_topics()]
+        self._catalog.select(",".join(named))  # fails for unknown names
         for name, step in self._steps.items():
             declared = step.declared
             if isinstance(declared, Rekey):
@@ -234,7 +281,7 @@ class _ChangePlanner:
 
     def _extend_reasons(self) -> dict[str, list[str]]:
         """Return the reasons of all steps that are rebuilt, including those that others depend on, or that depend on others."""
-        if self._reasons or self._added:
+        if self._reasons or self._added or self._copies:
             for name, rebuild in self._deployment.rebuilds.items():
                 # New seeds replace those of an earlier run.
                 is_preparing = rebuild.status in ("paused", "archive") or (rebuild.archive and rebuild.is_unfinished)
@@ -250,8 +297,12 @@ class _ChangePlanner:
                 elif self._repeated_replays(self._steps[needed]):
                     self._add_reason(needed, f"{name} needs the corrections of its replays")
         reasons = with_dependents(self._steps, self._reasons, same_rows)
-        self._added -= self._reasons.keys()
+        self._added -= {name for name, own in self._reasons.items() if not self._is_only_copied(own)}
         return reasons
+
+    def _is_only_copied(self, reasons: Sequence[str]) -> bool:
+        """Return whether new copies are the only reasons. A new pipeline then stays one: it has no rows to protect."""
+        return set(reasons) <= set(map(_copy_reason, self._new_copies))
 
     def _has_same_rows(self, pipeline: Pipeline) -> bool:
         """Return whether a rebuild of a pipeline would only repeat its rows, possibly with more columns."""
@@ -306,6 +357,10 @@ class _ChangePlanner:
             self._summary(pipeline)
         generation = self._next_generation(step)
         rebuild = self._rebuilds.plan(step, generation - self._settings.worker.generation)
+        copies = [self._new_copies[t] for t in self._rebuilds.event_topics(step) if t in self._new_copies]
+        if any(copy.cut for copy in copies) and not self._options.incomplete:
+            # The new copy begins at offset 0, so later rebuilds would take it for complete.
+            rebuild = replace(rebuild, lost_log=rebuild.horizon)
         if isinstance(pipeline, Rekey):
             return replace(rebuild, horizon=None) if self._options.incomplete else rebuild
         limit = rebuild.horizon
@@ -390,7 +445,12 @@ class _ChangePlanner:
         limit, horizon = self._rebuilds.limits[step.name], rebuild.horizon
         windows = f"the windows from {iso_from_ms(horizon.complete_from)} on" if horizon else "all windows"
         if rebuild.topic:
-            logs = [f"{sum(r.end_offsets) - sum(r.first_offsets):,} records of {r.topic}" for r in rebuild.by_topic()]
+            logs = [
+                f"the new copy {r.topic}"
+                if r.topic in self._new_copies
+                else f"{sum(r.end_offsets) - sum(r.first_offsets):,} records of {r.topic}"
+                for r in rebuild.by_topic()
+            ]
             archive = f" and its archive in {rebuild.archive}" if rebuild.archive else ""
             yield f"compute {windows}, from {' and '.join(logs)}{archive}"
         else:
@@ -465,7 +525,9 @@ class _ChangePlanner:
         if not ends:
             return 0
         topic, first_end = self._rebuilds.event_topic(step), min(int(part.min()) for part in ends)
-        earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(step, topic).archive, first_end - 1)
+        earliest = self._new_copies[topic].former_earliest_ms if topic in self._new_copies else None
+        if earliest is None:
+            earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(step, topic).archive, first_end - 1)
         return sum(int((part <= earliest).sum()) for part in ends)
 
     def _describe_unfinished(self, step: Step, rebuild: Rebuild) -> Change:
@@ -490,6 +552,10 @@ class _ChangePlanner:
         if name in dropped:
             return replace(change, effects=("stop computing it", "drop its table"), losses=("all its rows",))
         return replace(change, effects=("stop computing it", "keep its table; --drop-removed drops it"))
+
+
+def _copy_reason(topic: str) -> str:
+    return f"{topic} is copied again"
 
 
 def _table_effects(table: TableChange) -> Iterator[str]:

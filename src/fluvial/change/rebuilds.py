@@ -69,6 +69,11 @@ class RebuildPlanner:
             self._reaches[topic, archive] = asyncio.run(self._finder(topic).find_reach(archive, check_history))
         return self._reaches[topic, archive]
 
+    def expect_new_copy(self, topic: str, cut: Cut | None) -> None:
+        """Plan with a topic that will be copied again. Its offsets are not known yet, and no archive has it."""
+        for archive in ("", self._archive):
+            self._reaches[topic, archive] = Reach(cut=cut)
+
     def restart_ms(self, topic: str) -> int:
         """Return the time from which a topic that was created again has the events of all its keys."""
         return asyncio.run(self._finder(topic).find_restart()) if self._deployed.log(topic).end_offsets else LATEST_MS

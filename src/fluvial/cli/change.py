@@ -26,7 +26,14 @@ IncompleteOption = Annotated[
     bool, typer.Option("--incomplete", help="Also recompute windows that lack deleted events, and replace their rows.")
 ]
 RebuildOption = Annotated[
-    str, typer.Option(metavar="PIPELINES", help="Also rebuild these unchanged pipelines, comma separated.")
+    str,
+    typer.Option(
+        metavar="NAMES", help="Also rebuild these unchanged pipelines or copies of external topics, comma separated."
+    ),
+]
+KeepCopiesOption = Annotated[
+    bool,
+    typer.Option("--keep-copies", help="Apply changes of external topics only to records that are not copied yet."),
 ]
 DropRemovedOption = Annotated[bool, typer.Option("--drop-removed", help="Drop the tables of removed pipelines.")]
 
@@ -42,6 +49,7 @@ def plan(
     incomplete: IncompleteOption = False,
     rebuild: RebuildOption = "",
     drop_removed: DropRemovedOption = False,
+    keep_copies: KeepCopiesOption = False,
     output: TextOrJsonOption = "text",
 ) -> None:
     """Show what `fluvial apply` would change.
@@ -57,7 +65,7 @@ def plan(
 
     from fluvial.change.plan import PlanOptions
 
-    _, _, changes = _plan(archive, PlanOptions(incomplete, _names(rebuild), drop_removed))
+    _, _, changes = _plan(archive, PlanOptions(incomplete, _names(rebuild), drop_removed, keep_copies=keep_copies))
     if output == "json":
         shown = {
             "changes": [asdict(c) for c in changes.changes],
@@ -76,6 +84,7 @@ def apply(
     incomplete: IncompleteOption = False,
     rebuild: RebuildOption = "",
     drop_removed: DropRemovedOption = False,
+    keep_copies: KeepCopiesOption = False,
     wait: Annotated[
         bool,
         typer.Option(
@@ -102,7 +111,8 @@ def apply(
     from fluvial.cli.console import print_error, progress
     from fluvial.run.applying import Application
 
-    settings, catalog, changes = _plan(archive, PlanOptions(incomplete, _names(rebuild), drop_removed, waits=wait))
+    options = PlanOptions(incomplete, _names(rebuild), drop_removed, waits=wait, keep_copies=keep_copies)
+    settings, catalog, changes = _plan(archive, options)
     _print_plan(changes)
     if changes.has_losses and not yes:
         typer.confirm("Apply this, and accept the losses?", abort=True, err=True)

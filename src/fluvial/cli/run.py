@@ -205,13 +205,15 @@ def copier(
     Example: fluvial copier
     """
     from fluvial.cli.settings import settings_for
-    from fluvial.run.external import run_copier
+    from fluvial.run.external import run_copier, wait_for_changed_copy
     from fluvial.run.lifecycle import run_service
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
     settings = settings_for({"worker.pipelines": pipelines, "watch.port": http_port})
-    run_service(settings, run_copier(settings, load_catalog(settings), AcceptedGaps(from_available or ())))
+    catalog = load_catalog(settings)
+    copying = run_copier(settings, catalog, AcceptedGaps(from_available or ()))
+    run_service(settings, copying, lambda: wait_for_changed_copy(settings, catalog))
 
 
 def gateway(

@@ -214,6 +214,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 _topics([*names, kafka.topic(DELETIONS)], "Read", "DescribeConfigs"),
                 _topics([erased, *lookups], "Read", "Write"),
+                _topics(sources, "Describe"),
                 _topics([deployment], "Read"),
                 _groups([readers["topics"]], "Describe"),
             ),
@@ -230,6 +231,8 @@ def _copier_acls(topic: Topic, kafka: KafkaSettings) -> tuple[Acl, ...]:
         _topics([topic.source.topic], "Read"),
         _topics([topic.name, letter_topic(topic.name)], "Write"),
         _topics([position_topic(topic.name)], "Read", "Write"),
+        _topics([kafka.topic(ERASED_TOPIC)], "Read"),
+        _groups([kafka.id(READER_GROUPS["topics"])], "Describe"),
         _groups([copier_id(kafka, topic.name)], "Read"),
         Acl("transactional-id", (copier_id(kafka, topic.name),), ("Write", "Describe")),
     )

@@ -27,6 +27,7 @@ from fluvial.change.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
+from fluvial.producers.external.positions import read_positions
 from fluvial.progress import ProgressStep, ReportProgress, no_report
 from fluvial.provision.alterations import alter_table, replace_schema
 from fluvial.provision.deployment import provision
@@ -35,6 +36,7 @@ from fluvial.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.replay.plan import ReplayRequest
 from fluvial.replay.run import ReplayRun
 from fluvial.replay.sources import TopicSource
+from fluvial.run.recopying import Recopying, keep_copy
 from fluvial.run.seeding import Seeding
 from fluvial.run.sink import build_sink
 from fluvial.run.waiting import Services
@@ -43,7 +45,7 @@ from fluvial.sinks.app import Sink
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.timestamps import iso_from_ms
 from fluvial.transport.admin import GroupProgress, admin_client
-from fluvial.transport.deployment import Status, deployment_topic, read_deployment, store_deployment
+from fluvial.transport.deployment import RightInput, Status, deployment_topic, read_deployment, store_deployment
 
 
 @dataclass(slots=True)
@@ -70,6 +72,11 @@ class Application:
         self._admin = admin_client(settings.kafka, {"log_level": 4})
         self._services = Services(settings, catalog, report)
         self._applied = Applied()
+        self._new_copies = {
+            change.topic.name: Recopying(settings, catalog, change.topic, change.new_copy, report)
+            for change in plan.copies
+            if change.new_copy is not None
+        }
 
     def start(self) -> None:
         """Alter tables and topics, read the archive, and let the workers begin.
@@ -79,9 +86,13 @@ class Application:
             FluvialError: a server or the archive fails, or another run has changed the deployment.
         """
         needs_restart = bool(self._plan.notes) or any(change.action != "finish" for change in self._plan.changes)
+        for change in self._plan.copies:
+            if change.new_copy is None:
+                keep_copy(self._settings, self._catalog, change.topic)
         if self._with_status("paused") or self._plan.dropped_tables:
             self._pause()
             self._alter()
+            self._fill_new_copies()
             self._advance("paused", "archive")
             self._record()
             failpoints.hit("apply.after-alterations")
@@ -152,6 +163,8 @@ class Application:
         members = self._services.members()
         self._record(restarts=1)
         self._services.wait_until_gone(members)
+        for copy in self._new_copies.values():
+            copy.suspend()
 
     def _alter(self) -> None:
         s, catalog, steps = self._settings, self._catalog, self._with_status("paused")
@@ -162,6 +175,8 @@ class Application:
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
         delete_checkpoints(s, [*rekeyed, *self._plan.lost_topics])
         delete_topics(self._admin, rekeyed)
+        for copy in self._new_copies.values():
+            copy.delete()
         with Registry(s.registry) as registry:
             for topic in (*rekeyed, *(pipeline.result_topic for pipeline in pipelines)):
                 replace_schema(registry, f"{topic}-value", catalog.schema_of(topic))
@@ -173,6 +188,20 @@ class Application:
             for table in self._plan.dropped_tables:
                 session.execute(f"DROP TABLE IF EXISTS {protect_name(table)}", timeout=DDL_SECONDS)
         self._report(ProgressStep("tables", "ready: as declared"))
+
+    def _fill_new_copies(self) -> None:
+        for topic, copy in self._new_copies.items():
+            copy.fill()
+            log = read_logs(self._settings, [topic])[topic]
+            rebuilds = dict(self._deployment.rebuilds)
+            for name, rebuild in rebuilds.items():
+                if rebuild.topic == topic:
+                    rebuilds[name] = replace(rebuild, first_offsets=log.first_offsets, end_offsets=log.end_offsets)
+                elif rebuild.right is not None and rebuild.right.topic == topic:
+                    rebuilds[name] = replace(rebuild, right=RightInput(topic, log.first_offsets, log.end_offsets))
+            self._deployment = replace(self._deployment, rebuilds=rebuilds)
+            self._record()  # first, because no later run copies the topic again once it is released
+            copy.release()
 
     def _provision(self, altered: Sequence[str] = ()) -> None:
         s = self._settings
@@ -299,8 +328,16 @@ class Application:
     def _old_rows(self, step: Step, planner: RebuildPlanner, rows: StoredRows) -> OldRows:
         name, rebuilds = step.name, self._deployment.rebuilds
         first = rebuilds.get((*step.upstream, name)[0])
-        find_earliest = partial(planner.earliest_event_ms, planner.event_topic(step), first.archive if first else "")
+        find_earliest = partial(self._find_earliest, planner, planner.event_topic(step), first.archive if first else "")
         return OldRows(self._settings, rows, rebuilds[name], self._deployment.generation(name), find_earliest)
+
+    def _find_earliest(self, planner: RebuildPlanner, topic: str, archive: str, enough_ms: int) -> int:
+        """Like `RebuildPlanner.earliest_event_ms`. A new copy also replaces the rows of events that it has moved or dropped."""
+        copies = [copy.name for copy in self._catalog.external_topics() if copy.name == topic]
+        former = [
+            position.history.former_earliest_ms for position in read_positions(self._settings.kafka, copies).values()
+        ]
+        return min([planner.earliest_event_ms(topic, archive, enough_ms), *(ms for ms in former if ms is not None)])
 
     def _report_deleted(self, pipeline: str, deleted: int) -> None:
         self._report(ProgressStep("old rows", f"{pipeline}: deleting {deleted:,}"))

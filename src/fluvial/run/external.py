@@ -2,28 +2,35 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
+
+from confluent_kafka import KafkaException, TopicCollection
+from confluent_kafka.admin import AdminClient
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.declare.graph import DEAD_LETTER, Catalog
-from fluvial.errors import PipelineError
+from fluvial.errors import FluvialError, PipelineError
 from fluvial.metrics import MetricFamily
 from fluvial.monitoring.health import monitored
-from fluvial.producers.external.names import letter_topic
+from fluvial.producers.external.names import letter_topic, position_topic
+from fluvial.producers.external.positions import read_position
 from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.progress import ProgressStep, ReportProgress
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.settings import Settings
+from fluvial.transport.admin import admin_client
 from fluvial.transport.gaps import AcceptedGaps
 
 if TYPE_CHECKING:
     from fluvial.producers.external.copier import Copier
 
 # Copiers are slow to import, so only deployments with external topics do that.
+
+REVISION_SECONDS = 5.0
 
 
 class Copiers:
@@ -95,17 +102,50 @@ async def open_copiers(
     from fluvial.producers.external.copier import Copier
 
     with Registry(settings.registry) as registry:
-        schema, parts = load_schema(DEAD_LETTER), []
+        parts = []
         for topic in topics:
             converter = new_converter(settings, catalog, registry, topic)
-            schema_id = registry.schema_id(f"{letter_topic(topic.name)}-value", schema)
-            parts.append(Copier(settings, converter, DatumWriter(schema, schema_id), from_available or AcceptedGaps()))
+            letter_writer = new_letter_writer(registry, topic.name)
+            parts.append(Copier(settings, converter, letter_writer, from_available or AcceptedGaps()))
             parts[-1].check_topics()
         copiers = Copiers(parts)
         try:
             yield copiers
         finally:
             await copiers.close()
+
+
+def new_letter_writer(registry: Registry, topic: str) -> DatumWriter:
+    """Return the writer for the dead letters of a copy's source.
+
+    Raises:
+        SchemaError: their schema is not registered.
+    """
+    schema = load_schema(DEAD_LETTER)
+    return DatumWriter(schema, registry.schema_id(f"{letter_topic(topic)}-value", schema))
+
+
+async def wait_for_changed_copy(settings: Settings, catalog: Catalog) -> str:
+    """Return the reason for a restart, as soon as `fluvial apply` has changed a copy. Copiers may not read its own record."""
+    topics = [topic.name for topic in catalog.external_topics(settings.worker.pipelines)]
+    admin = admin_client(settings.kafka, {"log_level": 2})
+    revisions: dict[str, int] = {}
+    while True:
+        with suppress(FluvialError, KafkaException):  # the copiers report it
+            for topic in topics:
+                revision = await _read_revision(settings, admin, topic)
+                if revisions.setdefault(topic, revision) != revision:
+                    return f"the declaration of {topic} has changed"
+        await asyncio.sleep(REVISION_SECONDS)
+
+
+async def _read_revision(settings: Settings, admin: AdminClient, topic: str) -> int:
+    # A reader would create a missing topic. Not in a thread, which would delay a stop.
+    name = position_topic(topic)
+    description = admin.describe_topics(TopicCollection([name]), request_timeout=REVISION_SECONDS)[name]
+    await asyncio.shield(asyncio.wrap_future(description))
+    position = await read_position(settings.kafka, topic)
+    return position.history.revision if position else 0
 
 
 async def run_copier(settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None = None) -> None:

@@ -1,0 +1,205 @@
+"""The ids that `fluvial erase` has erased from copies. Their sources still have them, so every later copy leaves them out.
+
+They are entries of the list of erased records, as salted hashes. An entry names the id's path in the source as well as its
+field, so it outlives changes of the declaration.
+"""
+
+import hashlib
+import json
+import re
+import secrets
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import asdict, dataclass
+
+import numpy as np
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import OffsetSpec
+
+from fluvial.declare.graph import Catalog
+from fluvial.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.errors import TransportError
+from fluvial.producers.event_topics import event_fields
+from fluvial.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
+from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_shapes
+from fluvial.transport.erased import ERASED_TOPIC, existing_topics
+from fluvial.transport.messages import read_to_end, write_records
+from fluvial.transport.offsets import offsets_at
+
+_ENTRY = "source_ids"
+_WHOLE_NUMBER = re.compile(rb"(-?[0-9]+)\.0*")
+
+
+@dataclass(frozen=True, slots=True)
+class ErasedIds:
+    """What one erasure means for the source of one topic.
+
+    Attributes:
+        topic: the copy.
+        source: the name of its source.
+        field: the field with the id.
+        path: where the source has it, as in `External.fields`; empty for a constant.
+        is_integer: whether the field is one, so that the source may have written 7 as 7.0.
+        salt: that of the hashes.
+        hashes: of the id and its pseudonyms.
+        erased_ms: the time of the erasure.
+        source_id: the source's topic id at that time; empty if Kafka did not tell.
+        end_offsets: the ends of its partitions at that time.
+    """
+
+    topic: str
+    source: str
+    field: str
+    path: str
+    is_integer: bool
+    salt: str
+    hashes: Sequence[str]
+    erased_ms: int
+    source_id: str = ""
+    end_offsets: Sequence[int] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class EventOrigins:
+    """The ``offset`` of the records of n events in a partition of the source, and the events' ``time`` in epoch ms."""
+
+    partition: int
+    offset: I64
+    time: I64
+
+
+class ErasedIdFilter:
+    """Finds erased ids in the records of the source with the topic id ``source_id``. Pure.
+
+    Attributes:
+        places: the field and the path of each kind of id.
+    """
+
+    def __init__(self, erasures: Iterable[ErasedIds] = (), source_id: str = "") -> None:
+        self._source_id = source_id
+        self._erasures = list(erasures)
+        self._by_hash: dict[str, list[ErasedIds]] = defaultdict(list)
+        for erased in self._erasures:
+            for digest in erased.hashes:
+                self._by_hash[digest].append(erased)
+        self._salts = {(erased.field, erased.salt, erased.is_integer) for erased in self._erasures}
+        self.places = sorted({(erased.field, erased.path) for erased in self._erasures})
+
+    def may_apply(self, records: RecordColumns) -> bool:
+        """Return whether some records may be older than an erasure. Newer ones need no hashing."""
+        return any(
+            not self._has_offsets(erased) or (records.offset[:1] < _end_offset(erased, records.partition)).any()
+            for erased in self._erasures
+        )
+
+    def find_erasures(self, field: str, text: bytes | None) -> list[ErasedIds]:
+        """Return the erasures of a field's value."""
+        if text is None:
+            return []
+        whole = _WHOLE_NUMBER.fullmatch(text)
+        digests = {
+            hash_id(salt, whole[1] if whole and is_integer else text)
+            for name, salt, is_integer in self._salts
+            if name == field
+        }
+        return [erased for digest in digests for erased in self._by_hash.get(digest, ()) if erased.field == field]
+
+    def find_erased(self, field: str, ids: Sequence[bytes | None], origins: EventOrigins) -> Mask:
+        """Return which of n events have an id that was erased after their record was written."""
+        erasures = {text: self.find_erasures(field, text) for text in set(ids)}
+        return np.array(
+            [any(self._precedes(origins, row, erased) for erased in erasures[text]) for row, text in enumerate(ids)],
+            np.bool_,
+        )
+
+    def _has_offsets(self, erased: ErasedIds) -> bool:
+        return bool(erased.source_id) and erased.source_id == self._source_id
+
+    def _precedes(self, origins: EventOrigins, row: int, erased: ErasedIds) -> bool:
+        if self._has_offsets(erased):
+            return bool(origins.offset[row] < _end_offset(erased, origins.partition))
+        # A mirror of the source has other offsets, and may have other timestamps.
+        return bool(origins.time[row] <= erased.erased_ms)
+
+
+NO_ERASED_IDS = ErasedIdFilter()
+
+
+def list_ids(column: Column) -> tuple[I64, Sequence[bytes | None]]:
+    """Return the rows and the texts of a column's values. A list has one for each item, an integer is its decimal digits."""
+    rows = np.arange(len(column))
+    if isinstance(column, StringLists):
+        return np.repeat(rows, np.diff(column.offsets)), column.items[column.offsets[0] : column.offsets[-1]].tolist()
+    if isinstance(column, Longs):
+        return rows[column.valid], [b"%d" % number for number in column.values[column.valid].tolist()]
+    return (rows, column.tolist()) if isinstance(column, Spans) else (rows[:0], [])
+
+
+def hash_id(salt: str, text: bytes) -> str:
+    """Return what is stored instead of an id."""
+    return hashlib.blake2b(text, digest_size=16, salt=bytes.fromhex(salt)).hexdigest()
+
+
+def read_erased_ids(kafka: KafkaSettings, topic: Topic) -> list[ErasedIds]:
+    """Return what was erased from a copy, or from another copy of its source. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    assert topic.source is not None
+    name = kafka.topic(ERASED_TOPIC)
+    if name not in existing_topics(kafka):
+        return []
+    entries = (json.loads(m.value() or b"{}") for m in read_to_end(kafka, name, partition_counts(kafka, {name})[name]))
+    erasures = (ErasedIds(**entry[_ENTRY]) for entry in entries if _ENTRY in entry)
+    return [erased for erased in erasures if erased.topic == topic.name or erased.source == topic.source.topic]
+
+
+def store_erased_ids(kafka: KafkaSettings, catalog: Catalog, field: str, ids: Collection[str]) -> None:
+    """Record an erasure for each external topic that has the field. Blocking.
+
+    Raises:
+        TransportError: Kafka does not accept it.
+    """
+    for topic in catalog.external_topics():
+        kinds = {declared.name: declared.kind for declared in event_fields(catalog.schema_of(topic.name))}
+        if topic.source is None or field not in kinds:
+            continue
+        # With a shared salt, copiers hash an id once, however many erasures there are.
+        salt = next((erased.salt for erased in read_erased_ids(kafka, topic)), secrets.token_hex(16))
+        source_id, end_offsets = _read_ends(kafka, topic.source.topic)
+        erased = ErasedIds(
+            topic=topic.name,
+            source=topic.source.topic,
+            field=field,
+            path="" if field in topic.source.constants else topic.source.fields.get(field, field),
+            is_integer=kinds[field] == "integer",
+            salt=salt,
+            hashes=sorted(hash_id(salt, text.encode()) for text in ids),
+            erased_ms=time.time_ns() // 1_000_000,
+            source_id=source_id,
+            end_offsets=end_offsets,
+        )
+        # Other readers of the list skip an entry whose topic does not exist.
+        entry = {"topic": topic.name + SOURCE_SUFFIX, "topic_id": None, _ENTRY: asdict(erased)}
+        key = f"{entry['topic']}#{secrets.token_hex(16)}"
+        write_records(kafka, kafka.topic(ERASED_TOPIC), {key: json.dumps(entry).encode()})
+
+
+def _read_ends(kafka: KafkaSettings, source: str) -> tuple[str, list[int]]:
+    """Return the id and the end offsets of a source. An erasure must not fail for lack of them: times serve instead."""
+    admin = admin_client(kafka, {"log_level": 2})
+    try:
+        if (shape := topic_shapes(admin, [source], ANSWER_SECONDS).get(source)) is None:
+            return "", []
+        places = [(source, partition) for partition in range(shape.partitions)]
+        ends = offsets_at(admin, places, OffsetSpec.latest(), ANSWER_SECONDS)
+    except (TransportError, KafkaException):
+        return "", []
+    return shape.id, [ends[place] for place in places]
+
+
+def _end_offset(erased: ErasedIds, partition: int) -> int:
+    return erased.end_offsets[partition] if partition < len(erased.end_offsets) else 0
