@@ -29,6 +29,7 @@ from fluvial.erasure.tables import ExpectedRows, SubjectTables, TableRows
 from fluvial.erasure.topics import RecordMatcher, Subject, searched_topics, upstream_topics
 from fluvial.errors import FluvialError
 from fluvial.producers.convert.privacy import stored_ids
+from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.progress import ProgressStep, ReportProgress, no_report
 from fluvial.query import describe_tables
 from fluvial.query.tables import CATALOGUE, no_answer
@@ -126,6 +127,7 @@ class Erasure:
         """
         kafka = self._settings.kafka
         partition_counts(kafka, {kafka.topic(ERASED_TOPIC)})  # fails if the topic is missing
+        store_erased_ids(kafka, self._catalog, self._subject.field, self._subject.ids)
         with self._matchers() as matchers:
             for place, topic in self._archived:
                 report(ProgressStep("archive", f"{topic} in {place}"))
