@@ -184,7 +184,7 @@ def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicE
     rekey, copies, rows = stage.plan.rekeys[0], stage.validate(records)[0].events, np.arange(len(records))
     assert rekey.join is not None
     sides = left_events(rekey.join, copies, rows), right_events(rekey.join, copies, rows)
-    columns, _ = copy_events(rekey, join_events(rekey.join, *sides, rows, None), rekey.event_time, 0, 0)
+    columns, _ = copy_events(rekey, join_events(rekey.join, *sides, rows, None).batch, rekey.event_time, 0, 0)
     writers.encoders[rekey.topic].encode(columns)
 
 

@@ -70,6 +70,21 @@ class EventBuffer:
         self._chunks = remaining
         return taken
 
+    def discard(self, column: str, values: I64, last: int) -> None:
+        """Remove the events that have one of these values in a column. None of them is after the time ``last``."""
+        ascending = np.sort(values)
+        remaining = []
+        for chunk in self._chunks:
+            if chunk.first > last:
+                remaining.append(chunk)
+                continue
+            kept = np.flatnonzero(find(ascending, values_of(chunk.events, column)) < 0)
+            if len(kept) == chunk.count:
+                remaining.append(chunk)
+            elif len(kept):
+                remaining.append(self._new_chunk(take_events(chunk.events, kept)))
+        self._chunks = remaining
+
     def candidates(self, key_hashes: I64, last: int) -> list[Columns]:
         """Return the events through the time ``last`` that have one of these keys, and possibly others."""
         chunks = [chunk for chunk in self._chunks if chunk.first <= last]

@@ -1,6 +1,7 @@
 """Join left events with right ones (R111). The result does not depend on the order of either."""
 
 from collections.abc import Mapping
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -20,6 +21,14 @@ Columns = dict[str, Column]
 # Of the events of a side: the hash of the `on` fields, and partition and offset in their topic as one number.
 KEY_HASH, ORIGIN = "__key", "__origin"
 _OFFSET_BITS = 44
+
+
+@dataclass(frozen=True, slots=True)
+class JoinResult:
+    """The joined events, and the positions of the right events that match at least one left event."""
+
+    batch: StageBatch
+    matched_rights: I64
 
 
 def values_of(columns: Mapping[str, Column], name: str) -> I64:
@@ -57,7 +66,7 @@ def take_events(events: Columns, rows: I64) -> Columns:
     return {name: take(column, rows) for name, column in events.items()}
 
 
-def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64, version: int | None) -> StageBatch:
+def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64, version: int | None) -> JoinResult:
     """Return the joined event of each left one. ``numbers`` become their offsets; a correction has a ``version``."""
     count, times = len(numbers), values_of(lefts, join.left.event_time)
     left_keys, right_keys, key_count = _key_ids(join, lefts, rights)
@@ -65,15 +74,18 @@ def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64
     order = np.lexsort((values_of(rights, ORIGIN), right_times))
     right_keys, right_times = right_keys[order], right_times[order]
     candidates = _KeyTimes(right_keys, right_times, key_count)
-    begin, end = (candidates.count_before(left_keys, bound) for bound in (times, times + join.within_ms + 1))
+    interval_starts = times - join.before_ms
+    interval_ends = times + join.within_ms + 1
+    begin = candidates.count_before(left_keys, interval_starts)
+    end = candidates.count_before(left_keys, interval_ends)
     is_matched = end > begin
     first = np.full(count, -1)
     first[is_matched] = order[candidates.position(begin[is_matched])]
     matches = end - begin
     identities = take(rights[UPSTREAM_IDENTITY_HASH], order)
     assert isinstance(identities, Longs)
-    if (repeats := _Repeats.find(right_keys, right_times, key_count, identities, join.within_ms)) is not None:
-        matches -= repeats.count_within(left_keys, times, times + join.within_ms + 1)
+    if (repeats := _Repeats.find(right_keys, right_times, key_count, identities, join.interval_ms)) is not None:
+        matches -= repeats.count_within(left_keys, interval_starts, interval_ends)
 
     columns = {name: lefts[name] for name in join.left_names if name in lefts}
     for name, copy in join.right_names.items():
@@ -86,9 +98,16 @@ def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64
         UPSTREAM_VERSION: longs(np.full(count, version or 0), np.full(count, version is not None)),
     }
     events = EventColumns(columns, np.ones(count, np.bool_), ())
-    return StageBatch(
+    batch = StageBatch(
         np.full(count, EVENT, np.uint8), numbers, times, repeat_text(None, count), np.full(count, -1), events
     )
+    return JoinResult(batch, order[candidates.position(_covered_ranks(begin, end, len(order)))])
+
+
+def _covered_ranks(begins: I64, ends: I64, count: int) -> I64:
+    """Return the numbers below ``count`` that are in at least one of some half-open ranges."""
+    open_ranges = np.cumsum(np.bincount(begins, minlength=count + 1) - np.bincount(ends, minlength=count + 1))
+    return np.flatnonzero(open_ranges)
 
 
 def _key_ids(join: PlannedJoin, lefts: Columns, rights: Columns) -> tuple[I64, I64, int]:
@@ -128,7 +147,7 @@ class _Repeats:
         )
 
     @classmethod
-    def find(cls, keys: I64, times: I64, key_count: int, identities: Longs, within_ms: int) -> "_Repeats | None":
+    def find(cls, keys: I64, times: I64, key_count: int, identities: Longs, interval_ms: int) -> "_Repeats | None":
         """Return the pairs among events in the order of their times; None if there are none."""
         rows = np.flatnonzero(identities.valid)
         codes = combine(identities.values[rows], keys[rows])
@@ -137,7 +156,7 @@ class _Repeats:
         order = np.argsort(codes, kind="stable")
         pairs = np.flatnonzero(np.diff(codes[order]) == 0)
         earlier, later = rows[order[pairs]], rows[order[pairs + 1]]
-        is_near = times[later] - times[earlier] <= within_ms
+        is_near = times[later] - times[earlier] <= interval_ms
         return cls(keys[later[is_near]], times[earlier[is_near]], times[later[is_near]], key_count)
 
     def count_within(self, keys: I64, begins: I64, ends: I64) -> I64:

@@ -13,6 +13,7 @@ from fluvial.engine.windows import StageBatch
 from fluvial.records import EARLIEST_MS, I64, Column, Mask, RecordColumns
 from fluvial.stream_apps.joins.buffer import EventBuffer
 from fluvial.stream_apps.joins.inputs import is_right
+from fluvial.stream_apps.joins.left_out import LeftOutCounter
 from fluvial.stream_apps.joins.matching import (
     KEY_HASH,
     concat_events,
@@ -70,12 +71,13 @@ class JoinOperator:
         self._released_before = -ENDLESS
         self._last_number = -1
         self._counts = Counter[str]()
+        self._left_out = LeftOutCounter(pipeline.event_time)
         self.repairs = JoinRepairs(self._rekey, partition, generation) if pipeline.is_repaired else None
 
     @property
     def counts(self) -> dict[str, int]:
-        """The ledger's part: the records by outcome."""
-        return {outcome: self._counts[outcome] for outcome in _OUTCOMES}
+        """The ledger's part: the records by outcome, and what is left out of the joined events."""
+        return {outcome: self._counts[outcome] for outcome in _OUTCOMES} | self._left_out.counts
 
     @property
     def waiting_events(self) -> int:
@@ -84,7 +86,7 @@ class JoinOperator:
 
     def state_bytes(self) -> int:
         """Return the approximate size of `state`. Safe to call while a batch is processed."""
-        return self._lefts.size_bytes + self._rights.size_bytes
+        return self._lefts.size_bytes + self._rights.size_bytes + self._left_out.size_bytes
 
     def process(self, flow: Flow) -> None:
         """Process the next batch.
@@ -97,14 +99,20 @@ class JoinOperator:
         times, is_event = batch.events.longs(join.left.event_time).values, batch.kind == EVENT
         from_right = is_right(batch.events)
         accepted_from = bounds + join.within_ms * (from_right & (bounds > -ENDLESS))
-        is_late, is_needed = is_event & (times < accepted_from), is_event & (times >= bounds)
+        # The time of the last left event that each event is, or can match.
+        last_left_times = times + join.before_ms * from_right
+        is_late = is_event & (times < accepted_from)
+        is_needed = is_event & (last_left_times >= bounds)
         # A late right event counts for exactly the left ones that still wait at its offset, however the log is fetched.
         cuts = np.flatnonzero(is_late & is_needed)
         cuts = cuts[np.unique(bounds[cuts], return_index=True)[1]].tolist()
         for begin, end in zip([0, *cuts], [*cuts, len(batch)], strict=True):
             rows = begin + np.flatnonzero(is_needed[begin:end])
             self._lefts.add(left_events(join, batch.events, rows[~from_right[rows]]))
-            self._rights.add(right_events(join, batch.events, rows[from_right[rows]]))
+            right_rows = rows[from_right[rows]]
+            rights = right_events(join, batch.events, right_rows)
+            self._rights.add(rights)
+            self._left_out.add(rights, is_late[right_rows])
             self._release(flow, int(bounds[end]) if end < len(batch) else self.time - join.delay_ms)
         self._count(batch, is_late)
         if self.repairs is not None:
@@ -115,7 +123,7 @@ class JoinOperator:
             if self.repairs is not None:
                 keys = values_of(left_events(join, batch.events, late), KEY_HASH)
                 firsts = times[late] - join.within_ms * from_right[late]
-                self.repairs.add(keys, firsts, np.minimum(times[late], bounds[late] - 1))
+                self.repairs.add(keys, firsts, np.minimum(last_left_times[late], bounds[late] - 1))
 
     def _advance_time(self, batch: StageBatch) -> I64:
         """Apply the ticks of a batch, and return the time after each record."""
@@ -137,12 +145,16 @@ class JoinOperator:
             lefts = concat_events(parts)
             lefts = take_events(lefts, np.argsort(values_of(lefts, join.left.event_time), kind="stable"))
             times = values_of(lefts, join.left.event_time)
-            rights = self._rights.candidates(values_of(lefts, KEY_HASH), int(times[-1]) + join.within_ms)
-            rights = rights or [right_events(join, flow.batch.events, np.zeros(0, np.int64))]
-            joined = join_events(join, lefts, concat_events(rights), self._number(times), None)
-            columns, copied = copy_events(self._rekey, joined, join.left.event_time, self._partition, self._generation)
+            candidates = self._rights.candidates(values_of(lefts, KEY_HASH), int(times[-1]) + join.within_ms)
+            rights = concat_events(candidates or [right_events(join, flow.batch.events, np.zeros(0, np.int64))])
+            joined = join_events(join, lefts, rights, self._number(times), None)
+            self._left_out.note_matches(rights, joined)
+            columns, copied = copy_events(
+                self._rekey, joined.batch, join.left.event_time, self._partition, self._generation
+            )
             columns = columns if len(copied) else {}
-        self._rights.take_before(bound)
+        self._rights.take_before(bound - join.before_ms)
+        self._left_out.expire_before(bound - join.before_ms)
         self._released_before = bound
         flow.output.rekeyed.append(Copies(self._rekey, self._partition, self._generation, columns, bound))
 
@@ -165,17 +177,19 @@ class JoinOperator:
         return {
             **with_prefix("left", self._lefts.state()),
             **with_prefix("right", self._rights.state()),
+            **with_prefix("left_out", self._left_out.state()),
             **with_prefix("repairs", self.repairs.state(buffer) if self.repairs else {}),
             "newest_copies": self._selection.newest_copies.copy(),
             "announced": np.array(sorted(self._announced.items()), np.int64).reshape(-1, 2),
             "progress": np.array([self.time, self._released_before, self._last_number], np.int64),
-            "counts": np.array(list(self.counts.values()), np.int64),
+            "counts": np.array([self._counts[outcome] for outcome in _OUTCOMES], np.int64),
         }
 
     def restore(self, arrays: Arrays) -> None:
         """Restore a state that `state` returned."""
         self._lefts.restore(part_of("left", arrays))
         self._rights.restore(part_of("right", arrays))
+        self._left_out.restore(part_of("left_out", arrays))
         if self.repairs is not None:
             self.repairs.restore(part_of("repairs", arrays))
         self._selection.newest_copies = arrays["newest_copies"].copy()

@@ -47,18 +47,20 @@ class JoinRecomputation:
         self._count = 0
         self._unrepairable = job.entries[:0]
         lengths = job.entries["last"] - job.entries["first"]
-        self._can_be_divided = len(lengths) > 1 or lengths[0] > self._join.within_ms
+        self._can_be_divided = len(lengths) > 1 or lengths[0] > self._join.interval_ms
 
     def requests(self) -> Requests:
         """Yield what has to be read."""
-        job, within_ms = self._job, self._join.within_ms
-        firsts, lasts = job.entries["first"], job.entries["last"] + within_ms
+        job = self._job
+        firsts = job.entries["first"] - self._join.before_ms
+        lasts = job.entries["last"] + self._join.within_ms
         yield from self._reader.fill_blanks(int(firsts.min()))
         is_lost = self._reader.lacks_events(firsts, lasts, np.zeros_like(firsts))
         self._unrepairable = job.entries[is_lost]
         if is_lost.all():
             return
-        left_ranges, right_ranges = _Ranges(job.entries[~is_lost], 0), _Ranges(job.entries[~is_lost], within_ms)
+        left_ranges = _Ranges(job.entries[~is_lost], 0, 0)
+        right_ranges = _Ranges(job.entries[~is_lost], self._join.before_ms, self._join.within_ms)
 
         def consume(records: RecordColumns, batch: StageBatch) -> bool:
             self._collect(batch, left_ranges, right_ranges)
@@ -69,7 +71,7 @@ class JoinRecomputation:
             lefts, rights = _without_repeated_copies(self._lefts), _without_repeated_copies(self._rights)
             if count := len(lefts[ORIGIN]):
                 version = version_of(job.generation, job.index.end)
-                joined = join_events(self._join, lefts, rights, np.arange(count), version)
+                joined = join_events(self._join, lefts, rights, np.arange(count), version).batch
                 origin = {"source_partition": job.partition, "source_offset": job.index.end}
                 columns = {**joined.events.columns, **{name: longs(np.full(count, n)) for name, n in origin.items()}}
                 joined = replace(joined, events=replace(joined.events, columns=columns))
@@ -102,12 +104,12 @@ class JoinRecomputation:
 
 
 class _Ranges:
-    """The keys and times of entries, each extended by some milliseconds."""
+    """The keys and times of entries, each extended at both ends."""
 
-    def __init__(self, entries: Table, extension_ms: int) -> None:
+    def __init__(self, entries: Table, before_ms: int, after_ms: int) -> None:
         of_key, of_all = entries[entries["has_all_keys"] == 0], entries[entries["has_all_keys"] == 1]
-        self._of_key = KeyRanges(of_key["key"], of_key["first"], of_key["last"] + extension_ms)
-        self._of_all = TimeRanges(of_all["first"], of_all["last"] + extension_ms)
+        self._of_key = KeyRanges(of_key["key"], of_key["first"] - before_ms, of_key["last"] + after_ms)
+        self._of_all = TimeRanges(of_all["first"] - before_ms, of_all["last"] + after_ms)
 
     def contain(self, keys: I64, times: I64) -> Mask:
         return self._of_key.contain(keys, times) | self._of_all.overlap(times, times)

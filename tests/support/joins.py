@@ -76,7 +76,7 @@ _JOINED = f"""
     WITH o AS (SELECT DISTINCT * FROM orders), p AS (SELECT DISTINCT * FROM payments)
     SELECT o.*, event_time // {HOUR} * {HOUR} AS window_start, count(payment_id) AS matches, min(paid_at) AS right_paid_at,
            arg_min(method, paid_at) AS right_method, arg_min(paid, paid_at) AS right_paid
-    FROM o LEFT JOIN p ON order_id = reference AND paid_at BETWEEN event_time AND event_time + {{within_ms}}
+    FROM o LEFT JOIN p ON order_id = reference AND paid_at BETWEEN event_time - {{before_ms}} AND event_time + {{within_ms}}
     GROUP BY ALL
 """
 _TABLES = {
@@ -109,9 +109,9 @@ def declare(*pipelines, alerts=()):
     return Declaration(pipelines, alerts=alerts, schemas=SCHEMAS)
 
 
-def table_by_sql(name, orders, payments, within_ms=WITHIN_MS):
+def table_by_sql(name, orders, payments, within_ms=WITHIN_MS, before_ms=0):
     payments = pa.Table.from_pylist(payments, _PAYMENT)
-    joined = _JOINED.format(within_ms=within_ms)
+    joined = _JOINED.format(within_ms=within_ms, before_ms=before_ms)
     return query(f"WITH joined AS ({joined}) {_TABLES[name]}", orders=orders, payments=payments)
 
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from fluvial.declare.graph import Catalog
+from fluvial.declare.joins import JOIN_SUFFIX
 from fluvial.records import EVERY_PARTITION
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
@@ -47,6 +48,9 @@ class LedgerLine:
     holds_rows: int = 0
     # The filtered events that had no key when they were read, because no version of a lookup gave them one.
     unmatched: int = 0
+    # Of a join, before repairs: the right events that matched no left one, and the matches of left events after their first.
+    unmatched_right: int = 0
+    further_matches: int = 0
 
     @property
     def adds_up(self) -> bool:
@@ -85,6 +89,24 @@ def read_ledger(settings: Settings, catalog: Catalog, partitions: range = EVERY_
         for place, (covered, ledger) in sorted(ledgers.items(), key=lambda item: (item[0].topic, item[0].partition))
         for pipeline, counted in ledger.items()
     ]
+
+
+def describe_joins(lines: Iterable[LedgerLine]) -> Iterable[str]:
+    """Yield a sentence for each kind of event that a join has left out of its rows, or out of these counts."""
+    joins: dict[str, list[LedgerLine]] = {}
+    for line in lines:
+        if line.topic.endswith(f"fluvial.{line.pipeline}{JOIN_SUFFIX}"):
+            joins.setdefault(line.pipeline, []).append(line)
+    for pipeline, partitions in joins.items():
+        if any(line.unmatched_right for line in partitions):
+            yield (
+                f"{pipeline}: unmatched right events are in no row. If they are just outside the interval, "
+                "widen it with before= or within=."
+            )
+        if any(line.further_matches for line in partitions):
+            yield f"{pipeline}: further matches are left out of the right_ fields, which have only the first match."
+        if any(line.late for line in partitions):
+            yield f"{pipeline}: the counts of unmatched right events and further matches ignore repairs of late events."
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,16 @@ UNCHECKED_OUTCOMES = {
 }
 
 COLUMNS = ("records", "ticks", "aggregated", "duplicates", "late", "dead_lettered")
-OPTIONAL_COLUMNS = ("filtered", "unmatched", "skipped", "repaired", "repair_pending", "unrepairable")
+OPTIONAL_COLUMNS = (
+    "filtered",
+    "unmatched",
+    "unmatched_right",
+    "further_matches",
+    "skipped",
+    "repaired",
+    "repair_pending",
+    "unrepairable",
+)
 
 
 def register(app: typer.Typer) -> None:
@@ -347,7 +356,9 @@ def ledger(
     shown only if needed: FILTERED counts events that a pipeline's `where` drops, and the UNMATCHED ones to which no
     version of a lookup gave a key when they were read. SKIPPED are offsets that were deleted before they were read and that
     an operator decided to skip. REPAIRED, REPAIR-PENDING and UNREPAIRABLE count late events and corrections of upstream
-    rows or lookups that are in their rows, will be, or cannot be. The exit code is 1 if the counts do not add up.
+    rows or lookups that are in their rows, will be, or cannot be. Of a join, UNMATCHED-RIGHT counts the right events that
+    matched no left one, and FURTHER-MATCHES the matches after the first, whose fields are left out. The exit code
+    is 1 if the counts do not add up.
 
     Example: fluvial ledger --by-partition
     """
@@ -367,6 +378,8 @@ def ledger(
 
 
 def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
+    from fluvial.audit.ledger import describe_joins
+
     rows: dict[tuple[str, str], list[int]] = {}
     wrong: set[tuple[str, str]] = set()
     shown = (*COLUMNS, *(name for name in OPTIONAL_COLUMNS if any(getattr(line, name) for line in lines)))
@@ -383,3 +396,5 @@ def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
     titles = ["PIPELINE", "TOPIC", *(c.upper().replace("_", "-") for c in shown), "BEHIND", "ADDS UP"]
     cells = [[*name, *(f"{v:,}" for v in row), "NO" if name in wrong else "yes"] for name, row in rows.items()]
     typer.echo(columns(titles, cells))
+    for note in describe_joins(lines):
+        typer.echo(note, err=True)

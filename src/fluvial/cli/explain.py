@@ -93,6 +93,7 @@ def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, An
     return {
         "pipeline": pipeline.name,
         "stream_join": rekey and rekey.join and {"topic": rekey.source, "description": rekey.join.describe()},
+        "left_out": _describe_left_out(pipeline),
         "repartition": rekey and {"topic": rekey.topic, "record_key": list(rekey.key)},
         "explode": selection.explode or (rekey and rekey.explode),
         "lookups": [lookup.describe() for lookup in pipeline.join],
@@ -113,6 +114,16 @@ def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, An
         "partition_key": list(table.partition_key),
         "clustering": [name for name, _ in table.clustering],
     }
+
+
+def _describe_left_out(pipeline: "Pipeline") -> list[str]:
+    if (join := pipeline.stream_join) is None:
+        return []
+    earlier = "" if join.before_ms else ", even 1 ms before their left event (see before=)"
+    return [
+        "further matches: the right_ fields have only the first",
+        f"unmatched events of {join.right.topic}{earlier}",
+    ]
 
 
 def _describe_identity(pipeline: "Pipeline") -> list[str]:
@@ -162,6 +173,7 @@ def _facts(reader: dict[str, Any]) -> list[tuple[str, str]]:
     primary_key = ", ".join([f"({', '.join(reader['partition_key'])})", *reader["clustering"]])
     facts = {
         "joins": reader["stream_join"] and "{description}, in {topic}".format(**reader["stream_join"]),
+        "left out": "; ".join(reader["left_out"]),
         "explode": reader["explode"],
         "lookups": ", then ".join(reader["lookups"]),
         "filter": reader["is_filtered"] and "yes",

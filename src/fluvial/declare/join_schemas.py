@@ -52,6 +52,7 @@ def plan_join(
         left=plan_side(0, join.left.event_time, left, ""),
         right=plan_side(1, join.right.event_time, right, RIGHT_PREFIX),
         within_ms=join.within,
+        before_ms=join.before,
         lateness_ms=selection.lateness_ms,
         identity_scope=join.right.identity_scope if join.right.identity else (),
         identity=join.right.identity_choices,

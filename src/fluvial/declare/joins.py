@@ -23,25 +23,32 @@ class Join:
     """Two topics as the source of a pipeline: one event for each event of ``left``.
 
     It has the fields of the left event, ``matched``, ``matches``, and the fields of the first matching right event with the
-    prefix ``right_``. A right event matches if it has the same ``on`` fields, and its time is from that of the left event
-    through ``within`` later.
+    prefix ``right_``. A right event matches if it has the same ``on`` fields, and its time is from ``before`` earlier than
+    that of the left event through ``within`` later. Further matches only count in ``matches``.
 
     Attributes:
         left: the topic whose events are joined.
         right: the topic in which their matches are looked for.
         on: one or more fields of both, or a dict from fields of ``left`` to fields of ``right``. Kept as pairs of names.
-        within: the length of the interval. Kept as milliseconds.
+        within: how much later than the left event a match may be. Kept as milliseconds.
+        before: how much earlier it may be, for example because the clocks or their precisions differ.
     """
 
     left: Topic
     right: Topic
     on: tuple[tuple[str, str], ...]
     within: int
+    before: int = 0
 
     if TYPE_CHECKING:
 
         def __init__(
-            self, left: Topic, right: Topic, on: Names | Mapping[str, str] | Sequence[tuple[str, str]], within: Duration
+            self,
+            left: Topic,
+            right: Topic,
+            on: Names | Mapping[str, str] | Sequence[tuple[str, str]],
+            within: Duration,
+            before: Duration = 0,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -62,12 +69,13 @@ class Join:
                 hint="publish the two kinds of events to two topics; External(where=…) can divide another system's topic",
             )
         object.__setattr__(self, "on", _pairs_of(self.on, self.name))
-        convert_durations(self, "within")
-        if not 0 <= self.within <= LONGEST_WITHIN_MS:
-            raise PipelineError(
-                f"{self.name}: within is {format_duration(self.within)}",
-                hint="use 0 to 366 days; to look into the past, exchange left and right",
-            )
+        convert_durations(self, "within", "before")
+        for name, duration_ms in (("within", self.within), ("before", self.before)):
+            if not 0 <= duration_ms <= LONGEST_WITHIN_MS:
+                raise PipelineError(
+                    f"{self.name}: {name} is {format_duration(duration_ms)}",
+                    hint="use 0 to 366 days: within reaches into the future, and before into the past",
+                )
 
     @property
     def name(self) -> str:
@@ -112,11 +120,12 @@ class PlannedJoin:
     Attributes:
         left: see `JoinSide`.
         right: see `JoinSide`.
-        within_ms: the length of the interval.
+        within_ms: how far the interval reaches into the future.
         lateness_ms: how long a left event waits after its interval.
         identity_scope: the fields that are equal in repeated right events, besides one of ``identity``.
         identity: the fields of which the first that is not null completes their identity.
         identity_has_time: whether the time belongs to it.
+        before_ms: how far the interval reaches into the past.
     """
 
     left: JoinSide
@@ -126,6 +135,12 @@ class PlannedJoin:
     identity_scope: tuple[str, ...]
     identity: tuple[str, ...]
     identity_has_time: bool
+    before_ms: int = 0
+
+    @property
+    def interval_ms(self) -> int:
+        """The length of the interval."""
+        return self.before_ms + self.within_ms
 
     @property
     def topics(self) -> tuple[str, str]:
@@ -156,6 +171,11 @@ class PlannedJoin:
         pairs = zip(self.left.on, self.right.on, strict=True)
         on = ", ".join(left if left == right else f"{left} = {right}" for left, right in pairs)
         return (
-            f"{self.left.topic} with {self.right.topic} on {on} within {format_duration(self.within_ms)}, "
+            f"{self.left.topic} with {self.right.topic} on {on} {self.describe_interval()}, "
             f"lateness {format_duration(self.lateness_ms)}"
         )
+
+    def describe_interval(self) -> str:
+        """Return the interval in words."""
+        before = f" or {format_duration(self.before_ms)} before" if self.before_ms else ""
+        return f"within {format_duration(self.within_ms)}{before}"

@@ -32,7 +32,8 @@ def with_field(schema, name):
         (lambda: Join(ORDERS, PAYMENTS, (), 1), "on is empty"),
         (lambda: Join(ORDERS, PAYMENTS, {"order_id": 1}, 1), "on is"),
         (lambda: Join(ORDERS, PAYMENTS, None, 1), "on is None"),
-        (lambda: Join(ORDERS, PAYMENTS, "order_id", timedelta(minutes=-1)), "exchange left and right"),
+        (lambda: Join(ORDERS, PAYMENTS, "order_id", timedelta(minutes=-1)), "before into the past"),
+        (lambda: replace(PAID, before=-1), "before is -1 ms"),
         (lambda: Join(ORDERS, PAYMENTS, "order_id", "15 min"), "not a duration"),
         (lambda: over_join("t", window=Latest()), "Latest.* cannot read a Join"),
         (lambda: Rekey(PAID, "copies", "trade.Copy", "store", "store"), "use a Topic, its name, or another Pipeline"),
@@ -79,10 +80,11 @@ def test_the_state_survives_a_new_field_but_not_another_join():
     assert digest(schemas=[with_field(schema, "note") for schema in SCHEMAS]) == digest()
     others = [
         replace(PAID, within=1),
+        replace(PAID, before=1),
         replace(PAID, on={"store": "method"}),
         replace(PAID, right=replace(PAYMENTS, identity=())),
     ]
-    assert len({digest(), digest(lateness_ms=1), *map(digest, others)}) == 5
+    assert len({digest(), digest(lateness_ms=1), *map(digest, others)}) == 6
 
 
 def test_an_erasure_also_searches_the_copies_of_a_right_field():

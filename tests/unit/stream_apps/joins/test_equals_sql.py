@@ -4,6 +4,7 @@ import logging
 import random
 import re
 import runpy
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -79,6 +80,22 @@ def test_tables_equal_sql_after_kills_zombies_and_rebalances(seed, caplog):
     assert list(checks.all()) == []
     tables = {pipeline.name: checks.table(pipeline).values() for pipeline in simulation.deployment.pipelines}
     assert_equal_to_sql(tables, pipelines, orders, payments)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", split_seeds(range(10), default=2))
+def test_an_interval_that_reaches_backwards_equals_sql(seed, monkeypatch):
+    rng = random.Random(seed)
+    if seed % 2:
+        monkeypatch.setattr(pending, "MOST_ENTRIES", 4)
+        monkeypatch.setattr(pending, "MERGED_ENTRIES", 2)
+    before_ms = (10 * joins.MINUTE, joins.WITHIN_MS, 1)[seed % 3]
+    within_ms = joins.WITHIN_MS - before_ms
+    pipeline = replace(joins.STORE_HOUR, source=replace(joins.PAID, within=within_ms, before=before_ms))
+    orders, payments = random_events(rng, 80)
+    payments = [payment | {"paid_at": payment["paid_at"] - before_ms} for payment in payments]
+    rows = run_disturbed(rng, [pipeline], orders, payments).run().rows
+    assert differences(pipeline.key, rows, table_by_sql(pipeline.name, orders, payments, within_ms, before_ms)) == []
 
 
 def test_a_lookup_applies_to_joined_events_and_to_their_corrections():
