@@ -5,7 +5,6 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from fluvial.declare.durations import format_duration
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
 
@@ -60,7 +59,7 @@ def _nodes_of(pipeline: Pipeline, catalog: Catalog) -> Iterator[GraphNode]:
             id=source,
             kind="join",
             name=f"on {', '.join(join.left.on)}",
-            details=f"within {format_duration(join.within_ms)}",
+            details=join.describe_interval(),
             inputs=[GraphInput(node=topic, is_repartitioned=True) for topic in join.topics],
             topic=source,
             reads=[source],

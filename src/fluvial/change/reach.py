@@ -74,6 +74,8 @@ def horizon_of(pipeline: Pipeline, cut: Cut, source: Pipeline | None = None) -> 
     if pipeline.named_aggregates.ordered():  # a window also depends on the key's last event before it
         deleted_until = cut.baselines_until + (source.window.length_ms if source else 0)
         skipped_before = cut.baselines_from
+    if pipeline.stream_join is not None:  # a deleted right event may match left events that are this much later
+        deleted_until += pipeline.stream_join.before_ms
     if isinstance(pipeline.window, Session):
         deleted_until += pipeline.window.gap_ms
     return Horizon(skipped_before, pipeline.window.next_start(deleted_until + 1))

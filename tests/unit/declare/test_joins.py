@@ -6,13 +6,14 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Count, Declaration, Join, Latest, Rekey, Sum
+from fluvial.change.reach import Cut, horizon_of
 from fluvial.change.steps import plan_steps
 from fluvial.declare.descriptions import declaration_digest
 from fluvial.declare.graph import Catalog
 from fluvial.erasure.topics import searched_topics
 from fluvial.errors import FluvialError
 from fluvial.settings import KafkaSettings
-from support.joins import ORDERS, PAID, PAYMENTS, SCHEMAS, STORE_DAY, STORE_HOUR, declare, over_join, record
+from support.joins import HOUR, ORDERS, PAID, PAYMENTS, SCHEMAS, STORE_DAY, STORE_HOUR, declare, over_join, record
 
 
 def plan(pipeline, schemas=SCHEMAS):
@@ -97,3 +98,8 @@ def test_fields_that_no_pipeline_can_read_are_left_out():
     nested = record("Address", city="string")
     order = SCHEMAS[0] | {"fields": [*SCHEMAS[0]["fields"], {"name": "address", "type": nested}]}
     assert "address" not in str(plan(STORE_HOUR, [order, SCHEMAS[1]]).schema_of("fluvial.store_hour.join"))
+
+
+def test_a_rebuild_keeps_the_rows_whose_earlier_matches_were_deleted():
+    [pipeline] = plan(over_join("t", source=replace(PAID, before=2 * HOUR))).pipelines
+    assert horizon_of(pipeline, Cut(0, 0, 0)).complete_from == 3 * HOUR
