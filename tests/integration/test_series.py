@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 from fluvial.cassandra import connected
 from fluvial.cli import build_app
-from fluvial.query import TimeRange, describe_table, non_empty_tables, plan, series
+from fluvial.query import Position, TimeRange, describe_table, non_empty_tables, plan, series
 from fluvial.query.reader import read, read_latest
 from fluvial.query.tables import SHARDS, all_series
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
@@ -82,6 +82,24 @@ async def test_listed_row_before_1970_can_be_queried(kafka: KafkaSettings, table
         query = plan(describe_table(session, tables.keyspace, "sensor_minute"), [("eagle", "temperature")], span)
         for rows in (read(session, query), read_latest(session, query, 5)):
             assert rows["window_start"].to_pylist() == [moon]
+
+
+async def test_newest_rows_are_found_at_any_age(kafka: KafkaSettings, tables: CassandraSettings) -> None:
+    times = [datetime(year, 1, 1, tzinfo=UTC) for year in (2001, 1970, 1969)]
+    rows = [("ancient", ms_from_datetime(start), 1.0, 0, 1) for start in times]
+    with fresh_topic(kafka) as topic:
+        publish(kafka, topic, encoded(MINUTES, minute_columns(rows)))
+        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+            await running.catch_up()
+    now = datetime.now(UTC)
+    keys = [("ancient", "temperature")]
+    with connected(tables, "read") as session:
+        table = describe_table(session, tables.keyspace, "sensor_minute")
+        until_now = plan(table, keys, TimeRange(now - timedelta(hours=1), now))
+        assert read_latest(session, until_now, 5)["window_start"].to_pylist() == times
+        after_first = plan(table, keys, limit=1, after=Position(0, (times[0],)))
+        assert read(session, after_first)["window_start"].to_pylist() == [times[1]]
+        assert not len(read(session, plan(table, [("ancient", "temp")], limit=1)))
 
 
 async def test_series_of_earlier_versions_are_listed_and_new_ones_can_be_deleted(tables: CassandraSettings) -> None:

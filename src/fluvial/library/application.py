@@ -192,8 +192,8 @@ class Fluvial:
         Args:
             table: a pipeline, or the name of its table.
             keys: each is a value, or a tuple with a value per key field. A total over everything has none.
-            start: a datetime with a zone, or a text such as ``"2026-03-01"`` (UTC) or ``"-6h"``. Only a table of
-                `Latest` needs none.
+            start: a datetime with a zone, or a text such as ``"2026-03-01"`` (UTC) or ``"-6h"``. A table of `Latest`
+                needs none. Without it, ``order="newest"`` and a ``limit`` give the newest rows of any age.
             end: the end of the range, which does not belong to it.
             columns: the columns of the result; by default all.
             order: whether the oldest or the newest row of a key comes first.

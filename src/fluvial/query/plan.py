@@ -171,6 +171,11 @@ class Query:
     after: Position | None = None
 
     @property
+    def is_open_ended(self) -> bool:
+        """Whether it asks for some newest rows of any age. The catalogue of series then says which buckets to read."""
+        return self.range.begin == EARLIEST and self.order == "newest" and self.limit > 0
+
+    @property
     def fetched(self) -> tuple[str, ...]:
         """The columns to read: the clustering columns, those of the result except for the partition key, and limits."""
         t = self.table
@@ -210,7 +215,8 @@ def plan(
 ) -> Query:
     """Check a query against a table. Without ``columns``, the result has all of them. Duplicate keys are removed.
 
-    With several keys, the result always starts with the columns of the key. Only a table of latest events needs no ``span``.
+    With several keys, the result always starts with the columns of the key. A table of latest events needs no ``span``,
+    and neither does a query for the newest rows with a ``limit``.
 
     Raises:
         QueryError: no key, too many keys, the wrong number of parts in one, an unknown column, a range that is empty, too long
@@ -229,8 +235,11 @@ def plan(
     unknown = [c for c in columns if c not in known]
     if unknown:
         raise QueryError(f"{table.name} has no column {', '.join(unknown)}", hint=f"its columns are {', '.join(known)}")
-    if span is None and table.bucket is not None:
-        raise QueryError(f"a query of {table.name} needs a time range", hint="give its start and its end")
+    if span is None and table.bucket is not None and not (order == "newest" and limit):
+        raise QueryError(
+            f"a query of {table.name} needs a time range",
+            hint='give its start and its end, or order="newest" and a limit',
+        )
     span = ALL_TIME if span is None else TimeRange(_whole_ms(span.begin), _whole_ms(span.end))
     if span.begin >= span.end:
         raise QueryError(
@@ -244,7 +253,8 @@ def plan(
     if columns and len(values) > 1:
         selected = (*names, *selected)
     query = Query(table, values, span, tuple(dict.fromkeys(selected)), order, limit, after)
-    buckets_of(query)
+    if not query.is_open_ended:
+        buckets_of(query)
     return query
 
 

@@ -27,7 +27,7 @@ from fluvial.query.plan import (
     parse_key,
     plan,
 )
-from fluvial.query.tables import all_series, catalogues_of, no_answer
+from fluvial.query.tables import all_series, catalogues_of, find_seen_hours, no_answer
 from fluvial.timestamps import EARLIEST, ms_from_datetime
 
 PAGE_ROWS = 5_000
@@ -37,13 +37,16 @@ AHEAD_WITH_LIMIT = 4
 # A batch is complete with this number of rows or bytes.
 BATCH_ROWS = 20_000
 BATCH_BYTES = 8 << 20
-# How far back `read_latest` searches: first where the newest rows of a live series are, then everywhere.
+# How far back `read_latest` searches: first where the newest rows of a live series are, then further. Beyond that, it relies
+# on the catalogue of series.
 RECENT_DAYS = 100
 LATEST_DAYS = 6_000
 # Above this number of buckets, those without rows are skipped.
 MANY_BUCKETS = 200
 # How many series of a table are compared to find one with recent rows.
 SAMPLED_SERIES = 1_000
+# The sink may store a row before it has updated the key's last hour in the catalogue.
+_CATALOGUE_MARGIN = timedelta(days=1)
 _ALL = 2**31 - 1
 
 
@@ -132,6 +135,9 @@ def read_latest(session: Any, query: Query, count: int) -> pa.Table:
         if len(rows) < count and begin < recent:
             older = replace(newest, range=TimeRange(begin, recent), limit=count - len(rows))
             rows = pa.concat_tables([rows, read(session, older)])
+        if len(rows) < count and begin > EARLIEST and catalogues_of(session, query.table.keyspace):
+            oldest = replace(newest, range=TimeRange(EARLIEST, begin), limit=count - len(rows))
+            rows = pa.concat_tables([rows, read(session, oldest)])
         found.append(rows if query.order == "newest" else rows.take(np.arange(len(rows))[::-1]))
     return pa.concat_tables(found)
 
@@ -253,10 +259,23 @@ def _reads(session: Any, query: Query, level: int | None) -> Iterator[tuple[int,
             if span.begin >= span.end:
                 continue
             asked = replace(asked, range=span)
-        buckets = buckets_of(asked)
-        # Many of them may be empty, and one request can check several.
-        for bucket in _existing(session, asked, buckets, level) if len(buckets) > MANY_BUCKETS else buckets:
-            yield key, bucket, asked.range, most
+        for span in _catalogued_ranges(session, asked) if asked.is_open_ended else [asked.range]:
+            buckets = buckets_of(replace(asked, range=span))
+            # Many of them may be empty, and one request can check several.
+            for bucket in _existing(session, asked, buckets, level) if len(buckets) > MANY_BUCKETS else buckets:
+                yield key, bucket, span, most
+
+
+def _catalogued_ranges(session: Any, query: Query) -> Iterator[TimeRange]:
+    """Yield the part of an open-ended range in which its only key has rows, newest first, in pieces that a query may read."""
+    if (seen := find_seen_hours(session, query.table, query.keys[0])) is None:
+        return
+    first, last = seen
+    end = last + min(_CATALOGUE_MARGIN, query.range.end - last)
+    while end > first:
+        begin = end - min(timedelta(days=LATEST_DAYS), end - first)
+        yield TimeRange(begin, end)
+        end = begin
 
 
 def _remaining_range(query: Query, time: datetime, exact: bool) -> TimeRange:

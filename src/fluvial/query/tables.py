@@ -6,7 +6,7 @@ rows.
 
 import heapq
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import groupby, islice
 from typing import Any, Literal
 
@@ -15,7 +15,7 @@ from cassandra.metadata import protect_name
 
 from fluvial.arrow import UTC_MS
 from fluvial.cassandra import DRIVER_ERRORS, prepare_cached
-from fluvial.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, parse_key
+from fluvial.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 
 KNOWN_PARTITIONS = 1_000
 # The assumed interval between the rows of a table of raw rows: one second.
@@ -229,6 +229,19 @@ def all_series(
             yield text, min(filter(None, first), default=None), max(filter(None, last), default=None)
     except DRIVER_ERRORS as e:
         raise no_answer(CATALOGUE, e) from None
+
+
+def find_seen_hours(session: Any, table: QueryTable, key: Sequence[Any]) -> tuple[datetime, datetime] | None:
+    """Return the hours of a key's first and last rows; None if it is not in the catalogue.
+
+    Raises:
+        QueryError: there is no catalogue, or Cassandra does not answer.
+    """
+    wanted = key_text(key)
+    for text, first, last in islice(all_series(session, table.keyspace, table=table.name, prefix=wanted, page=1), 1):
+        if text == wanted and first is not None and last is not None:
+            return first.replace(tzinfo=UTC), last.replace(tzinfo=UTC)
+    return None
 
 
 def _rows(result: Any) -> Iterator[_Row]:

@@ -5,6 +5,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pyarrow as pa
@@ -59,6 +60,8 @@ class Fake:
     levels: set[int | None] = field(default_factory=set)
     prepared: int = 0
     fetch_sizes: set[int] = field(default_factory=set)
+    # It has no catalogue of series.
+    cluster = SimpleNamespace(metadata=SimpleNamespace(keyspaces={}))
 
     def prepare(self, cql: str) -> "Statement":
         self.prepared += 1
