@@ -140,8 +140,8 @@ class RowsParameters(Parameters):
         None,
         alias="from",
         max_length=64,
-        description="start of the time range (RFC 3339); only a table of latest events needs no range. With `zone`, and for "
-        "calendar tables, also a local date or time",
+        description="start of the time range (RFC 3339); a table of latest events needs no range, nor does `order=newest` "
+        "with a `limit`. With `zone`, and for calendar tables, also a local date or time",
         examples=[EXAMPLE],
     )
     to: str | None = Field(None, max_length=64, description=_TO.description, examples=[_END_EXAMPLE])

@@ -91,7 +91,8 @@ def plan_query(
     """
     place = cursors.read(request.canonical, request.cursor) if request.cursor is not None else None
     table = _table(reader, request, None if place is None else place[0], access)
-    if request.span is None and table.bucket is not None:
+    asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
+    if request.span is None and table.bucket is not None and not asks_for_newest:
         raise missing_bound("from")
     table, fill = _filled(table, request, (windows or {}).get(table.name))
     _check_columns(table, request)

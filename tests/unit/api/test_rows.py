@@ -54,6 +54,13 @@ async def http(reader: FakeReader, clock: Clock) -> AsyncIterator[httpx.AsyncCli
         yield client
 
 
+async def test_the_newest_rows_need_no_range(http: httpx.AsyncClient) -> None:
+    parameters = {name: value for name, value in asked().items() if name not in ("from", "to")} | {"limit": 1}
+    answer = await http.get(ROWS, params=parameters | {"order": "newest"})
+    assert [row["mean"] for row in answer.json()["rows"]] == [29.5]
+    assert (await http.get(ROWS, params=parameters)).status_code == 400
+
+
 async def test_rows_are_json_objects_with_utc_times(http: httpx.AsyncClient) -> None:
     answer = await http.get(ROWS, params=asked(begin=1, end=3, columns="mean,final"))
     assert answer.status_code == 200
