@@ -6,9 +6,11 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import KW_ONLY, dataclass
 from datetime import timedelta
+from numbers import Number
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
+from fluvial.arguments import CheckedArguments, require_type
 from fluvial.errors import PipelineError
 
 
@@ -41,12 +43,15 @@ _ACCEPTED: Mapping[type, tuple[tuple[type, ...], str]] = {
     int: ((int,), "an integer"),
     str: ((str,), "a string"),
 }
+_NUMERIC_ANNOTATIONS = (float, int, timedelta, "float", "int", "timedelta")
 _ANY_SCALAR = ((float, int, str), "a number or a string")
 
 
 @dataclass(frozen=True)
-class Aggregate:
+class Aggregate(metaclass=CheckedArguments):
     """One column of a pipeline's rows, computed from the events of a window in the order of their offsets.
+
+    That is the order of arrival. If the result depends on the order of event times, derive from `OrderedAggregate`.
 
     A subclass declares ``state`` and defines ``add`` and ``result``, in the Python that numba compiles:
 
@@ -105,6 +110,20 @@ class Aggregate:
                 self.refuse(f"{attribute} is {name!r}, but must be the name of a field")
         if self.where is not None and not callable(self.where):
             self.refuse(f'where is {self.where!r}, but must be a function, such as lambda events: events["value"] > 0')
+        require_type(self, ("merges_states",), bool, "remove it: the planner sets it")
+        if not self.is_built_in:  # these check their numbers together with their ranges
+            numbers = tuple(f.name for f in dataclasses.fields(self) if f.type in _NUMERIC_ANNOTATIONS)
+            require_type(self, numbers, Number | timedelta | None, "give a number, or a timedelta for a duration")
+
+    def _refuse_operator(self, other: object) -> NoReturn:
+        self.refuse(
+            "aggregates cannot be combined or compared with operators",
+            hint="give each a column, and calculate with these in `fluvial sql`, or in a Computed field of a rollup",
+        )
+
+    __add__ = __sub__ = __mul__ = __truediv__ = __floordiv__ = _refuse_operator
+    __radd__ = __rsub__ = __rmul__ = __rtruediv__ = __rfloordiv__ = _refuse_operator
+    __lt__ = __le__ = __gt__ = __ge__ = _refuse_operator
 
     @property
     def is_built_in(self) -> bool:
@@ -168,7 +187,9 @@ class Aggregate:
                 self.refuse(f"there is no field {field!r}", hint=f"use one of {declared}")
             accepted, description = _ACCEPTED.get(input_type, _ANY_SCALAR)
             if fields[field].kind not in accepted:
-                self.refuse(f"field {field} is not {description}", hint="choose another field, or compute one")
+                # Functions cannot read lists.
+                remedy = f'add explode="{field}" to read its items' if fields[field].kind is list else "compute one"
+                self.refuse(f"field {field} is not {description}", hint=f"choose another field, or {remedy}")
         avro = fields[self.field].avro if self.result_type is FieldValue else _AVRO_TYPES[self.result_type]
         return {name: ["null", avro] if self.is_nullable else avro}
 
@@ -178,6 +199,7 @@ class Aggregate:
         for name, annotation in inspect.get_annotations(type(self)).items():
             if name not in known and name not in dir(Aggregate) and "ClassVar" not in str(annotation) and name != "_":
                 self.refuse(f"{name} is not an argument", hint="decorate the class with @dataclass(frozen=True)")
+        require_type(self, ("inputs",), Mapping, 'map arguments to types, such as {"field": float}')
         for name, kind in self.inputs.items():
             if name not in known or kind not in _INPUT_TYPES:
                 self.refuse(f"input {name} must be an argument, of type float, int, str or FieldValue", hint)
@@ -188,7 +210,7 @@ class Aggregate:
         for name, kind in self.state.items():
             if name == "count":
                 self.refuse("state.count is kept automatically", hint="remove it from state")
-            if kind not in _STATE_TYPES or not name.isidentifier():
+            if kind not in _STATE_TYPES or not str(name).isidentifier():
                 self.refuse(f"state field {name!r} needs a name and the type float, int, str or FieldValue", hint)
         if self.result_type not in (*_AVRO_TYPES, FieldValue):
             self.refuse("result_type must be float, int, bool, str or FieldValue", hint)
@@ -196,11 +218,19 @@ class Aggregate:
             self.refuse('the type FieldValue needs inputs = {"field": FieldValue}', hint)
         if hasattr(self, "merge") and {str, FieldValue} & set(self.state.values()):
             self.refuse("only states of float and int can be merged", hint="remove merge")
+        self._check_names()
         self._check_methods()
+
+    def _check_names(self) -> None:
+        if "view" in (*self.state, *self.parameters()):
+            self.refuse(
+                "no state field or numeric argument can be named view, which numba takes for a method of arrays",
+                hint="rename it, for example to views",
+            )
 
     def _check_methods(self) -> None:
         for method in ("add", "result"):
-            if not hasattr(self, method):
+            if not callable(getattr(self, method, None)):
                 self.refuse(f"the method {method} is missing", hint="see docs/aggregates.md")
         arguments = ["state", *self._extra_arguments, "time"]
         arguments += [name for name, kind in self.inputs.items() if kind is not FieldPresence]
@@ -224,9 +254,15 @@ class OrderedAggregate(Aggregate):
 
     def _check_methods(self) -> None:
         super()._check_methods()
-        if self.inputs != Aggregate.inputs or hasattr(self, "merge") or str in self.state.values():
+        if hasattr(self, "merge"):
             self.refuse(
-                "an ordered aggregate reads one number, keeps numbers and has no merge", "derive from Aggregate"
+                "an ordered aggregate has no merge", hint="remove it; a rollup can use Sum or Max of its column"
+            )
+        if self.inputs != Aggregate.inputs or str in self.state.values():
+            self.refuse(
+                "an ordered aggregate reads one number, as a float, and keeps numbers",
+                hint="encode its inputs in one Computed number, or use lag() in `fluvial sql` "
+                "(docs/aggregates.md#events-in-order). Aggregate is no substitute: it gets events in the order of their arrival",
             )
 
 

@@ -2,11 +2,14 @@
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Literal
+from decimal import Decimal
+from numbers import Real
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
+from fluvial.arguments import CheckedArguments, invalid_argument, require_type
 from fluvial.declare.durations import HOUR_MS, Duration, convert_durations
 from fluvial.errors import PipelineError
 
@@ -17,19 +20,26 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_DAYS = 366
 # The Avro types of the columns that rules can read.
 _NUMBERS = ("long", "double", ["null", "int"], ["null", "long"], ["null", "double"])
+_COUNTS_ROWS = (
+    "raise_after and clear_after are numbers of rows, however far apart these are. For a condition that lasts some time, "
+    "set a Threshold on an aggregate that measures it (docs/aggregates.md#events-in-order)"
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Threshold:
+class Threshold(metaclass=CheckedArguments):
     """The value is above or below a bound. It is clear again when it is inside both bounds by ``margin``."""
 
     above: float | None = None
     below: float | None = None
     margin: float = 0.0
 
+    def __post_init__(self) -> None:
+        _check_bounds(self)
+
 
 @dataclass(frozen=True, slots=True)
-class RateOfChange:
+class RateOfChange(metaclass=CheckedArguments):
     """The value has changed since the previous row of its key by more than a bound per ``per_ms`` (see `Threshold`).
 
     Rows whose starts are more than ``within_ms`` apart are not compared; 0 means no limit. Both durations are a
@@ -54,11 +64,12 @@ class RateOfChange:
         ) -> None: ...
 
     def __post_init__(self) -> None:
+        _check_bounds(self)
         _convert_durations(self, "per_ms", "within_ms")
 
 
 @dataclass(frozen=True, slots=True)
-class ZScore:
+class ZScore(metaclass=CheckedArguments):
     """The value is more than ``beyond`` standard deviations from the mean of its key's rows in the same hour of earlier days.
 
     Hours and days are in UTC; the ``days`` days before the row's own day are used. With fewer than ``at_least`` rows there, the
@@ -74,9 +85,15 @@ class ZScore:
     margin: float = 0.0
     learns: Literal["all", "calm"] = "all"
 
+    def __post_init__(self) -> None:
+        require_type(self, ("beyond", "min_stddev", "margin"), Real | Decimal, "give a number")
+        _require_whole(self, ("days", "at_least"), "give a whole number")
+        if self.learns not in ("all", "calm"):
+            raise invalid_argument(self, "learns", 'use "all" or "calm"')
+
 
 @dataclass(frozen=True, slots=True)
-class Silence:
+class Silence(metaclass=CheckedArguments):
     """The key has had no event for ``after_ms`` of the partition's time, which events of other keys and ticks advance."""
 
     after_ms: int
@@ -89,16 +106,36 @@ class Silence:
         _convert_durations(self, "after_ms")
 
 
+def _check_bounds(condition: Threshold | RateOfChange) -> None:
+    hint = "give a number; to compare two fields, aggregate their difference, a Computed field, and compare that with 0"
+    require_type(condition, ("above", "below"), Real | Decimal | None, hint)
+    require_type(condition, ("margin",), Real | Decimal, "give a number")
+
+
+def _require_whole(declared: Any, names: tuple[str, ...], hint: str) -> None:
+    require_type(declared, names, Real, hint)
+    for name in names:
+        if getattr(declared, name) % 1:
+            raise invalid_argument(declared, name, hint)
+
+
+def _is_pair_of_texts(pair: object) -> bool:
+    return isinstance(pair, list | tuple) and len(pair) == 2 and all(isinstance(text, str) for text in pair)
+
+
 def _convert_durations(condition: RateOfChange | Silence, *names: str) -> None:
     # A float stays as it is written: checkpoints know a rule by its text, and would take it for a changed one.
-    convert_durations(condition, *(name for name in names if not isinstance(getattr(condition, name), float)))
+    for name in names:
+        duration = getattr(condition, name)
+        if not isinstance(duration, float) or math.isnan(duration):
+            convert_durations(condition, name)
 
 
 Condition = Threshold | RateOfChange | ZScore | Silence
 
 
 @dataclass(frozen=True, slots=True)
-class AlertRule:
+class AlertRule(metaclass=CheckedArguments):
     """An alert rule: ``condition`` on ``column`` in the final rows of the pipeline named ``pipeline``.
 
     ``where`` selects keys by pairs of a key field and a pattern (``*``, ``?`` and ``[…]`` as in a shell). The ``raise_after``-th
@@ -117,6 +154,8 @@ class AlertRule:
     clear_after: int = 1
     since: datetime | None = None
 
+    _argument_hints: ClassVar[Mapping[str, str]] = dict.fromkeys(("duration", "for_", "for_ms"), _COUNTS_ROWS)
+
     @property
     def since_ms(self) -> int | None:
         """``since`` in epoch ms."""
@@ -128,6 +167,7 @@ class AlertRule:
         Raises:
             PipelineError: it is not.
         """
+        self._check_types()
         c = self.condition
         if not _NAME.fullmatch(self.name):
             self._refuse("a name has up to 64 lower-case letters, digits, dots, hyphens and underscores")
@@ -160,6 +200,16 @@ class AlertRule:
             self._refuse(f"no value is clear of both above {c.above} and below {c.below}")
         if isinstance(c, RateOfChange) and (c.per_ms <= 0 or c.within_ms < 0):
             self._refuse("per_ms must be positive and within_ms not negative")
+
+    def _check_types(self) -> None:
+        require_type(self, ("name", "pipeline"), str, "give its name as a text")
+        require_type(self, ("column",), str | None, "give the name of one column")
+        require_type(self, ("condition",), Condition, "use Threshold(…), RateOfChange(…), ZScore(…) or Silence(…)")
+        require_type(self, ("severity",), str, 'use "info", "warning" or "critical"')
+        require_type(self, ("since",), datetime | None, "give a datetime with a time zone")
+        _require_whole(self, ("raise_after", "clear_after"), _COUNTS_ROWS)
+        if not isinstance(self.where, Collection) or not all(map(_is_pair_of_texts, self.where)):
+            raise invalid_argument(self, "where", 'give pairs of a key field and a pattern: (("site", "north-*"),)')
 
     def _refuse(self, what: str) -> None:
         raise PipelineError(f"alert rule {self.name!r}: {what}", hint="correct its declaration")

@@ -3,6 +3,7 @@
 import re
 from collections import Counter
 
+from fluvial.aggregates import Count, Max, Mean, Min, StdDev, Sum
 from fluvial.avro.schema import times_per_second
 from fluvial.declare.external import METRIC, UNIT, VALUE, External
 from fluvial.declare.pipelines import Pipeline, Rekey
@@ -148,8 +149,25 @@ def check_readable(source: Pipeline, reader: str) -> None:
     if not source.window.has_history:
         raise PipelineError(
             f"{reader} reads final rows, but those of {source.name} never are: its window is Latest()",
-            hint="read a pipeline with another window, such as Tumbling(timedelta(minutes=1))",
+            hint="read a pipeline with another window, such as Tumbling(timedelta(minutes=1)); to aggregate the "
+            f"current rows, use GROUP BY over {source.name} in `fluvial sql`",
         )
+
+
+def describe_apparent_totals(pipeline: Pipeline) -> list[str]:
+    """Return a notice if columns of `Latest` look as if they covered all events of a key."""
+    names = [
+        name
+        for name, aggregate in pipeline.named_aggregates.items()
+        if isinstance(aggregate, Count | Max | Mean | Min | StdDev | Sum)
+    ]
+    if pipeline.window.has_history or not names:
+        return []
+    notice = (
+        f"pipeline {pipeline.name}: with Latest(), only the newest event of a key counts in {', '.join(names)}. Use Last "
+        "for its fields; for a total over all time, see docs/windows.md#totals"
+    )
+    return [notice]
 
 
 def _check_time(schema: RecordSchema, name: str, where: str) -> None:

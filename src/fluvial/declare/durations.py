@@ -38,9 +38,16 @@ def milliseconds(duration: Duration) -> int:
 
 
 def convert_durations(declared: Any, *names: str) -> None:
-    """Convert fields of a frozen dataclass to milliseconds."""
+    """Convert fields of a frozen dataclass to milliseconds.
+
+    Raises:
+        PipelineError: one is no duration.
+    """
     for name in names:
-        object.__setattr__(declared, name, milliseconds(getattr(declared, name)))
+        try:
+            object.__setattr__(declared, name, milliseconds(getattr(declared, name)))
+        except PipelineError as error:
+            raise PipelineError(f"{type(declared).__name__}, {name}: {error.message}", hint=error.hint) from None
 
 
 def format_duration(duration_ms: int) -> str:

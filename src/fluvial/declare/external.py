@@ -5,6 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal, NoReturn, get_args
 
+from fluvial.arguments import CheckedArguments
 from fluvial.errors import PipelineError
 
 Format = Literal["json", "avro", "protobuf"]
@@ -21,7 +22,7 @@ _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")
 
 
 @dataclass(frozen=True, slots=True)
-class External:
+class External(metaclass=CheckedArguments):
     """A topic of another system, as the ``source`` of a `Topic`. fluvial only reads it, and copies its records as events.
 
     A path such as ``shop.address.0`` names a value in a record. ``$key``, ``$timestamp``, ``$partition``, ``$offset`` and

@@ -5,6 +5,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
+from fluvial.arguments import CheckedArguments
 from fluvial.errors import PipelineError
 
 if TYPE_CHECKING:
@@ -41,7 +42,7 @@ EventFunction = Callable[[Events], Any]
 
 
 @dataclass(frozen=True, slots=True)
-class Computed:
+class Computed(metaclass=CheckedArguments):
     """A field that a function computes from the event's fields, and from those computed before it.
 
     ``type`` is its Avro type. The function returns one value per event, which depends on that event only.

@@ -14,7 +14,15 @@ from typing import Any, Literal
 from fluvial.aggregates.named import NamedAggregates
 from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, check_rules
-from fluvial.declare.checks import check_fields, check_readable, check_rekey, check_source, check_table, check_topic
+from fluvial.declare.checks import (
+    check_fields,
+    check_readable,
+    check_rekey,
+    check_source,
+    check_table,
+    check_topic,
+    describe_apparent_totals,
+)
 from fluvial.declare.defaults import is_default
 from fluvial.declare.event_schemas import declared_schemas
 from fluvial.declare.fingerprints import digest_of
@@ -194,6 +202,11 @@ class _Planner:
 
     def _add(self, pipeline: Pipeline, directory: Path) -> None:
         topic = self._kafka.topic(pipeline.result_topic)
+        if topic != self._kafka.topic(f"fluvial.{pipeline.name}"):
+            raise PipelineError(
+                f"pipeline {pipeline.name}: topic_prefix is {pipeline.topic_prefix!r}",
+                hint="remove it, and use the setting kafka.topic_prefix",
+            )
         if topic in self._declared:
             raise PipelineError(
                 f"two pipelines are named {pipeline.name}", hint="a pipeline's name is its table's: rename one"
@@ -243,6 +256,7 @@ class _Planner:
                 pipeline = replace(pipeline, table=replace(pipeline.table, retention_days=self._retention_days))
             self.schemas[result_topic] = result_schema(pipeline, self.schemas[pipeline.source])
             check_table(pipeline, self.schemas[result_topic])
+            self.notices += describe_apparent_totals(pipeline)
             self._planned[result_topic] = pipeline
         return self._planned[result_topic]
 

@@ -4,6 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from fluvial.arguments import CheckedArguments
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.durations import DAY_MS, Duration, convert_durations, format_duration
 from fluvial.declare.topics import Names, Topic, field_names
@@ -19,7 +20,7 @@ LONGEST_WITHIN_MS = 366 * DAY_MS
 
 
 @dataclass(frozen=True, slots=True)
-class Join:
+class Join(metaclass=CheckedArguments):
     """Two topics as the source of a pipeline: one event for each event of ``left``.
 
     It has the fields of the left event, ``matched``, ``matches``, and the fields of the first matching right event with the

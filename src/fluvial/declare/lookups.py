@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, get_args
 
+from fluvial.arguments import CheckedArguments, invalid_argument
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.functions import FIELD_NAME
 from fluvial.errors import PipelineError
@@ -26,7 +27,7 @@ class _Fields(dict[str, LookupType]):
 
 
 @dataclass(frozen=True, slots=True)
-class Lookup:
+class Lookup(metaclass=CheckedArguments):
     """A table such as a device registry or a price list, in which each key has versions that are valid from a time on.
 
     ``Pipeline(join=…)`` adds the fields of the version that is valid at an event's time. Without one, they are null.
@@ -74,6 +75,8 @@ class Lookup:
                 )
         if not isinstance(self.event_field, str):
             raise PipelineError(f"{what} is joined on {self.event_field!r}", hint="name one field of the events")
+        if self.key_type not in ("string", "long"):
+            raise invalid_argument(self, "key_type", 'use "string" or "long"')
         object.__setattr__(self, "fields", _Fields(self.fields))
         object.__setattr__(self, "event_field", self.event_field or self.key)
 

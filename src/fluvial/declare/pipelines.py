@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from fluvial.aggregates import Aggregate, OrderedAggregate, Top
 from fluvial.aggregates.base import SketchAggregate
 from fluvial.aggregates.named import NamedAggregates, expand_short_form
+from fluvial.arguments import CheckedArguments, require_type
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import DEFAULT_TRUE, NO_EFFECT_ON_STATE, DefaultInt, DefaultStr, DefaultTuple, is_default
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, convert_durations
@@ -38,10 +39,11 @@ _IDLE_TIMEOUT_MS = DefaultInt(DAY_MS)
 _EARLY_MS = DefaultInt(10 * SECOND_MS)
 _NO_IDENTITY = DefaultTuple()
 _WITH_TIME: Any = DEFAULT_TRUE
+_SET_BY_PLANNER = "remove it: the planner sets it"
 
 
 @dataclass(frozen=True, slots=True)
-class Rekey:
+class Rekey(metaclass=CheckedArguments):
     """Copies events, or the final rows of a pipeline, to a topic with another key.
 
     The planner creates one where a pipeline needs it. Declare one to choose the name and the fields of that topic.
@@ -101,6 +103,12 @@ class Rekey:
         Raises:
             PipelineError: it is invalid.
         """
+        require_type(self, ("topic", "event"), str, "give one name")
+        require_type(self, ("explode", "explode_as"), str | None, "give the name of one field")
+        require_type(self, ("selection",), Pipeline | None, _SET_BY_PLANNER)
+        require_type(self, ("row_key",), tuple | None, _SET_BY_PLANNER)
+        require_type(self, ("join",), PlannedJoin | None, _SET_BY_PLANNER)
+        require_type(self, ("preview_ms",), int, _SET_BY_PLANNER)
         what = f"rekeyed topic {self.topic}"
         _name_source(self, what)
         convert_durations(self, "announce_ms")
@@ -122,7 +130,7 @@ class Rekey:
 
 
 @dataclass(frozen=True, slots=True)
-class Pipeline:
+class Pipeline(metaclass=CheckedArguments):
     """Aggregates the events of ``source`` by ``key`` and ``window`` into ``table``. Durations are kept as milliseconds.
 
     Attributes:
@@ -357,8 +365,13 @@ class Pipeline:
             raise PipelineError(f"{what}: no key", hint="name the fields to group by, or key=() for a total")
         if not isinstance(self.window, Window):
             raise PipelineError(
-                f"{what}: window is {self.window!r}", hint="use a window such as Tumbling(timedelta(hours=1))"
+                f"{what}: window is {self.window!r}",
+                hint="use a window such as Tumbling(timedelta(hours=1)); for a total over all time, see docs/windows.md#totals",
             )
+        require_type(self, ("identity_has_time",), int, "use True or False")
+        require_type(self, ("top_k",), int, "give a whole number")
+        require_type(self, ("topic_prefix",), str, _SET_BY_PLANNER)
+        require_type(self, ("identity_scope", "integer_keys"), tuple, _SET_BY_PLANNER)
         self._set("aggregates", _aggregates_of(self.aggregates, what))
         for names in ("key", "identity"):
             self._set(names, field_names(getattr(self, names), f"{what}: {names}"))
@@ -453,7 +466,7 @@ class Pipeline:
             self._refuse("the distinct aggregate and the distinct field go together")
         if ("top" in self.aggregates) != (self.top is not None):
             self._refuse("the top aggregate and the top field go together")
-        if not isinstance(self.top_k, int) or self.top_k < 1:
+        if self.top_k < 1:
             self._refuse(f"top_k is {self.top_k!r}, but must be at least 1")
 
     def _check_latest(self) -> None:
@@ -514,7 +527,7 @@ class Pipeline:
 
 
 @dataclass(frozen=True, slots=True)
-class Declaration:
+class Declaration(metaclass=CheckedArguments):
     """The declarations of one module.
 
     Attributes:
@@ -568,6 +581,7 @@ def topic_of(origin: Topic | Pipeline | Join) -> str:
 
 def _name_source(declared: Pipeline | Rekey, what: str) -> None:
     """Leave the name of a topic in ``source``, and the declaration that it names in ``origin``."""
+    require_type(declared, ("origin",), Topic | Pipeline | Join | None, "give it as source")
     source: object = declared.source
     origin = declared.origin
     if isinstance(source, Topic | Pipeline) or (isinstance(source, Join) and isinstance(declared, Pipeline)):

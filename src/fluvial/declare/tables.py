@@ -3,6 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Literal
 
+from fluvial.arguments import CheckedArguments, require_type
 from fluvial.declare.defaults import DefaultInt, DefaultStr, is_default
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Names, field_names
@@ -20,7 +21,7 @@ _DAY: Any = DefaultStr("day")
 
 
 @dataclass(frozen=True, slots=True)
-class Table:
+class Table(metaclass=CheckedArguments):
     """The Cassandra table (and result topic ``fluvial.<name>``) of a pipeline.
 
     Attributes:
@@ -55,6 +56,7 @@ class Table:
         Raises:
             PipelineError: it is invalid.
         """
+        require_type(self, ("name",), str, 'give a name such as "site_hour"')
         for field in ("partition_key", "clustering"):
             object.__setattr__(self, field, field_names(getattr(self, field), f"table {self.name}: {field}"))
         if self.bucket not in ("day", "month", None):

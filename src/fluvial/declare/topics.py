@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from fluvial.arguments import CheckedArguments, require_type
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
@@ -48,7 +49,7 @@ def field_names(names: Names, what: str) -> tuple[str, ...]:
 
 
 @dataclass(frozen=True, slots=True)
-class Topic:
+class Topic(metaclass=CheckedArguments):
     """A Kafka topic of events.
 
     Attributes:
@@ -101,6 +102,8 @@ class Topic:
             raise PipelineError(
                 f"topic {self.name}: source is {self.source!r}", hint='use source=External("orders", format="json")'
             )
+        require_type(self, ("event_time",), str, "give the name of one field")
+        require_type(self, ("identity_has_time",), int, "use True or False")
         key = () if self.key is None else field_names(self.key, f"topic {self.name}: key")
         if len(key) > 1:
             raise PipelineError(

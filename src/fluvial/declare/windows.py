@@ -1,13 +1,14 @@
 """Windows: how event time is divided. All times are epoch milliseconds, single ones or int64 arrays."""
 
 import hashlib
-from abc import ABC, abstractmethod
-from collections.abc import Iterator
+from abc import abstractmethod
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, TypeVar
 
 import numpy as np
 
+from fluvial.arguments import CheckedArguments
 from fluvial.declare.calendars import CYCLE_MS, I64, UNITS, calendar_edges, window_around
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.durations import (
@@ -22,6 +23,11 @@ from fluvial.declare.durations import (
 from fluvial.errors import PipelineError
 
 Times = TypeVar("Times", int, I64)
+
+_LOCAL_SHIFTS = (
+    "for shifts or days that begin at a local hour, store short Tumbling windows and group them by local time in "
+    "`fluvial sql` (docs/windows.md#local-shifts)"
+)
 
 _NO_EDGES = np.zeros(0, np.int64)
 _NO_EDGES.flags.writeable = False
@@ -45,7 +51,7 @@ class Grid(NamedTuple):
     cycle: int = 0
 
 
-class Window(ABC):
+class Window(metaclass=CheckedArguments):
     """A kind of window. Everything outside the engine and the oracle computes with windows through these methods.
 
     Attributes:
@@ -113,6 +119,10 @@ class AlignedWindow(Window):
     """Windows that are the same for all keys. A subclass states its `grid`, from which all arithmetic follows."""
 
     __slots__ = ()
+
+    _argument_hints: ClassVar[Mapping[str, str]] = dict.fromkeys(
+        ("zone", "time_zone", "timezone", "tz"), f'only Calendar("day", zone) follows clock changes; {_LOCAL_SHIFTS}'
+    )
 
     @property
     @abstractmethod
@@ -262,11 +272,14 @@ class Calendar(AlignedWindow):
     edges_digest: str = field(init=False, repr=False)
     _grid: Grid = field(init=False, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
 
+    _argument_hints: ClassVar[Mapping[str, str]] = {"offset": f"its windows begin at midnight; {_LOCAL_SHIFTS}"}
+
     def __post_init__(self) -> None:
-        if self.unit not in UNITS:
+        if not isinstance(self.unit, str) or self.unit not in UNITS:
             raise PipelineError(
                 f"{self!r}: the unit is {self.unit!r}",
-                hint='use "day", "week", "month" or "year", or Tumbling(timedelta(…)) for a fixed length',
+                hint='use "day", "week", "month" or "year", or Tumbling(timedelta(…)) for a fixed length, which ignores clock '
+                f"changes; {_LOCAL_SHIFTS}",
             )
         if not isinstance(self.zone, str):
             raise PipelineError(f"{self!r}: the zone must be a name", hint='use an IANA name, such as "Europe/Berlin"')

@@ -28,7 +28,7 @@ LAYERS = (
     {"arrow", "cassandra", "client", "cluster", "page", "plotting", "tabular", "traces", "web"},
     {
         "arrow_columns", "cassandra_schema", "columns", "compiling", "errors", "failpoints", "kernel_cache", "logs",
-        "metrics", "paths", "progress", "records", "settings", "text_tables", "timestamps", "tls",
+        "metrics", "paths", "progress", "records", "settings", "text_tables", "timestamps", "tls", "arguments",
     },
 )  # fmt: skip
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
@@ -133,4 +133,8 @@ def test_the_declarations_that_the_oracle_reads_are_data_only() -> None:
     found = modules()
     for module in DATA:
         imported = imports(found[module], when_imported=True) & found.keys()
-        assert {name for name in imported if part(name) != "aggregates"} <= {"fluvial.errors", *DATA}
+        assert {name for name in imported if part(name) != "aggregates"} <= {
+            "fluvial.arguments",
+            "fluvial.errors",
+            *DATA,
+        }
