@@ -10,6 +10,7 @@ from functools import cache
 from pathlib import Path
 from types import ModuleType
 
+from fluvial.declare.fingerprints import digest_of
 from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.record_keys import IsDeployed
@@ -38,7 +39,11 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
             "sink.raw_readings writes a shipped table, but worker.shipped is false", hint="change one of them"
         )
     names = [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
-    declarations = [*([DECLARATION] if settings.worker.shipped else []), *given, *map(_load_declaration, names)]
+    declarations = [*([DECLARATION] if settings.worker.shipped else []), *given]
+    for name in names:
+        loaded = _load_declaration(name)
+        if not _is_given(loaded, name, given):
+            declarations.append(loaded)
     catalog = Catalog(
         declarations,
         settings.kafka,
@@ -64,6 +69,32 @@ def try_user_code(catalog: Catalog) -> None:
         from fluvial.stream_apps.warm_up import try_pipelines  # takes seconds to import
 
         try_pipelines(catalog, pipelines)
+
+
+def _is_given(loaded: Declaration, name: str, given: Sequence[Declaration]) -> bool:
+    """Return whether the program has itself imported the declaration of the module ``name``.
+
+    Raises:
+        PipelineError: it has given a different one with a pipeline of the same name.
+    """
+    for declaration in given:
+        if _is_same(loaded, declaration):
+            return True
+        if shared := {p.name for p in loaded.pipelines} & {p.name for p in declaration.pipelines}:
+            raise PipelineError(
+                f"two pipelines are named {min(shared)}: one in the given declaration, and one in {name}",
+                hint=f"give the DECLARATION of {name} unchanged, or remove that module from worker.declarations",
+            )
+    return False
+
+
+def _is_same(one: Declaration, other: Declaration) -> bool:
+    # A file that is loaded twice has other objects for its functions and classes, so only their digests are equal.
+    return (
+        [p.table for p in one.pipelines] == [p.table for p in other.pipelines]
+        and (one.alerts, one.lookups, one.schemas) == (other.alerts, other.lookups, other.schemas)
+        and digest_of(one.pipelines) == digest_of(other.pipelines)
+    )
 
 
 def _has_user_code(pipeline: Pipeline) -> bool:
