@@ -63,7 +63,7 @@ def encode_events(events: EventData, validator: EventValidator, now_ms: int) -> 
         InvalidEventsError: one of them is invalid.
     """
     if isinstance(events, ArrowData):
-        columns, invalid = _read_table(pa.table(events), validator)
+        columns, invalid = read_table(pa.table(events), validator.event, validator.fields)
     elif isinstance(events, Mapping | str | bytes) or not isinstance(events, Iterable):
         raise InvalidEventsError(
             f"the events for {validator.topic} are a {type(events).__name__}",
@@ -85,15 +85,20 @@ def encode_events(events: EventData, validator: EventValidator, now_ms: int) -> 
     return EventRecords(batch.keys, batch.values, times.values)
 
 
-def _read_table(table: pa.Table, validator: EventValidator) -> tuple[dict[str, Column], InvalidRows]:
-    names = [field.name for field in validator.fields]
+def read_table(table: pa.Table, event: str, fields: Sequence[EventField]) -> tuple[dict[str, Column], InvalidRows]:
+    """Return a table as the columns of the event with this name and these fields, and its invalid rows.
+
+    Raises:
+        InvalidEventsError: a column is no field of the event.
+    """
+    names = [field.name for field in fields]
     # pandas adds its index as a column, unless that is a plain range.
     if unknown := [name for name in table.column_names if name not in names and not name.startswith("__index_level_")]:
         raise InvalidEventsError(
-            f"{validator.event} has no field {', '.join(unknown)}", hint=f"its fields are {', '.join(names)}"
+            f"{event} has no field {', '.join(unknown)}", hint=f"its fields are {', '.join(names)}"
         )
     invalid, columns = InvalidRows(len(table)), {}
-    for field in validator.fields:
+    for field in fields:
         array = table[field.name].combine_chunks() if field.name in table.column_names else pa.nulls(len(table))
         columns[field.name] = convert_column(array, field, TimeRules(), (), invalid, field.name)
     return columns, invalid

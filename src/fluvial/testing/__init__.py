@@ -13,12 +13,13 @@ def test_rows_are_correct_after_failures():
 
 from typing import TYPE_CHECKING, Any
 
-from fluvial.testing.memory import InvalidEvent, LateEvent, Result, run
+from fluvial.testing.inputs import ExternalRecord, InvalidEvent
+from fluvial.testing.memory import LateEvent, Result, run
 
 if TYPE_CHECKING:
     from fluvial.testing.checks import simulate
 
-__all__ = ["InvalidEvent", "LateEvent", "Result", "run", "simulate"]
+__all__ = ["ExternalRecord", "InvalidEvent", "LateEvent", "Result", "run", "simulate"]
 
 
 def __getattr__(name: str) -> Any:

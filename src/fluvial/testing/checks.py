@@ -6,7 +6,7 @@ is one line that begins with its invariant.
 
 import logging
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 from functools import cache
@@ -28,8 +28,9 @@ from fluvial.oracle.oracle import Oracle, OracleResult, Record, Row, run
 from fluvial.oracle.previews import with_previews
 from fluvial.producers.event_topics import event_topic
 from fluvial.testing.cassandra import RowCells, python_value
+from fluvial.testing.inputs import TopicInput
 from fluvial.testing.loop import Trace
-from fluvial.testing.memory import Deployment, Event, declaration_of, encoded, milliseconds
+from fluvial.testing.memory import Deployment, declaration_of, encoded, milliseconds
 from fluvial.testing.simulation import PARTITIONS, Message, Simulation, Views, draw_plan
 from fluvial.transport.deletions import DELETED_HEADER
 
@@ -347,7 +348,7 @@ def _version(pipeline: Pipeline, row: Mapping[str, Any]) -> tuple[Any, ...]:
 
 def simulate(
     declared: Pipeline | Declaration,
-    events: Iterable[Event] | Mapping[str, Iterable[Event]],
+    events: "TopicInput | Mapping[str, TopicInput]",
     *,
     seed: int = 1,
     until: datetime | str | None = None,
@@ -388,7 +389,7 @@ def simulate(
 
 
 def new_simulation(
-    declaration: Declaration, events: Mapping[Any, Iterable[Event]], seed: int, until: datetime | str | None
+    declaration: Declaration, events: Mapping[Any, TopicInput], seed: int, until: datetime | str | None
 ) -> Simulation:
     """Return the simulation of `simulate`. ``events`` are by topic; None stands for the only one."""
     # Events may be of any time: their rows must not expire.
@@ -398,9 +399,11 @@ def new_simulation(
     if not pipelines:
         raise PipelineError("pipelines that join a lookup cannot be simulated", hint="test them with `run`")
     deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in pipelines])
-    plan, topics = replace(draw_plan(seed), corrected_at=None, repairs=True), list(map(deployment.source, events))
+    plan = replace(draw_plan(seed), corrected_at=None, repairs=True)
+    by_topic, _ = deployment.read_inputs(events)
+    topics = list(by_topic)
     messages, times = [], []
-    for topic, some in zip(topics, events.values(), strict=True):
+    for topic, some in by_topic.items():
         into, values = event_topic(catalog, topic), list(encoded(deployment, topic, some))
         times += [event[into.event_time] for event, _ in values]
         messages += [

@@ -2,17 +2,20 @@
 
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
+from fluvial.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
 from fluvial.columns import spans_from_strings
+from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import VALID_FROM
 from fluvial.declare.pipelines import Declaration, Pipeline
@@ -21,7 +24,11 @@ from fluvial.errors import PipelineError, SchemaError
 from fluvial.lookups import find_lookup
 from fluvial.provision.tables import table_spec
 from fluvial.records import Column, DoubleLists, Spans, StringLists
+from fluvial.stream_apps.alert_corrections.evaluation import compute_answers
+from fluvial.stream_apps.alert_corrections.messages import message_record
+from fluvial.stream_apps.alert_corrections.service import correctable_operators
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
+from fluvial.stream_apps.operators.alerts import WITHDRAWN
 from fluvial.stream_apps.operators.lookup_table import LookupTable
 from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import StageOutput
@@ -32,6 +39,8 @@ from fluvial.stream_apps.repair.slices import Read
 from fluvial.stream_apps.repair.state import Settlement
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.warm_up import announced_compilation
+from fluvial.testing.alert_history import MemoryHistory
+from fluvial.testing.inputs import Event, InvalidEvent, TopicInput, list_events, list_items
 from fluvial.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -43,8 +52,6 @@ ANY_TIME_MS = 1 << 60
 
 # Several, so that keys are spread as in production.
 PARTITIONS = 3
-
-Event = Mapping[str, Any]
 
 
 class Deployment:
@@ -86,8 +93,34 @@ class Deployment:
             return sources[0]
         if topic not in sources:
             what = f"no pipeline reads {topic}" if topic else "the pipelines read several topics"
+            sources += dict.fromkeys(copy.source.topic for copy in self.catalog.external_topics() if copy.source)
             raise PipelineError(what, hint=f"give the events as a dict by topic: {', '.join(sources)}")
         return topic
+
+    def read_inputs(self, inputs: Mapping[Any, TopicInput]) -> tuple[dict[str, list[Event]], list[InvalidEvent]]:
+        """Return the events of each topic, and the external records that cannot be copied.
+
+        ``inputs`` are by the name of an event topic or of its external source; None stands for the only event topic.
+
+        Raises:
+            PipelineError, SchemaError: see `run`.
+        """
+        events: dict[str, list[Event]] = {}
+        invalid: list[InvalidEvent] = []
+        for name, given in inputs.items():
+            copies = [copy for copy in self.catalog.external_topics() if copy.source and copy.source.topic == name]
+            if name in self.plans or not copies:
+                topic = self.source(name)
+                events.setdefault(topic, []).extend(list_events(given, topic, self.schemas[topic]))
+                continue
+            from fluvial.testing.external_records import copy_records  # slow to import
+
+            records = list_items(given, name)
+            for copy in copies:
+                copied, rejected = copy_records(copy, self.schemas[copy.name], records)
+                events.setdefault(copy.name, []).extend(copied)
+                invalid += rejected
+        return events, invalid
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,25 +133,20 @@ class LateEvent:
 
 
 @dataclass(frozen=True, slots=True)
-class InvalidEvent:
-    """An event that the worker rejected, and why."""
-
-    event: Event
-    error_type: str
-    error_message: str
-
-
-@dataclass(frozen=True, slots=True)
 class Result:
     """What a run made. ``tables`` has the rows of each table by its name, as Cassandra would hold them.
 
     A row has all columns but the bucket; times are in UTC. Rows are in the order of their keys and windows, and those of
     windows that are still open have ``final=False``.
+
+    ``alerts`` has the rows of the table of alerts, in the order of ``rule``, ``key`` and ``window_start``. Their ``state`` is
+    "firing" or "resolved"; those that a repair has withdrawn are left out.
     """
 
     tables: dict[str, list[dict[str, Any]]]
     late: list[LateEvent] = field(default_factory=list)
     dead_letters: list[InvalidEvent] = field(default_factory=list)
+    alerts: list[dict[str, Any]] = field(default_factory=list)
 
     @property
     def rows(self) -> list[dict[str, Any]]:
@@ -134,21 +162,23 @@ class Result:
 
 def run(
     declared: Pipeline | Declaration,
-    events: Iterable[Event] | Mapping[str, Iterable[Event]],
+    events: "TopicInput | Mapping[str, TopicInput]",
     *,
     until: datetime | str | None = None,
     topic: str | None = None,
     schema_dir: Path = SCHEMA_DIR,
-    lookups: Mapping[str, Iterable[Event]] | None = None,
+    lookups: Mapping[str, TopicInput] | None = None,
 ) -> Result:
-    """Run a pipeline, or all of a declaration, on events and return the rows, late events and dead letters.
+    """Run a pipeline, or all of a declaration, on events and return the rows, alerts, late events and dead letters.
 
     The rows are those to which the tables converge: late events are repaired, unless a pipeline declares ``late="drop"``.
 
     Args:
         declared: a pipeline whose event's Avro file is in ``schema_dir``, or a declaration, which names its own directory.
         events: the events by field, in the order in which the topic has them; times are datetimes, texts like
-            ``2026-03-01T12:00:00Z`` or epoch milliseconds. With several topics, a dict of such events by topic.
+            ``2026-03-01T12:00:00Z`` or epoch milliseconds. Or a table of PyArrow, pandas, polars or DuckDB. With several
+            topics, a dict of such events by topic. Under the name of an `External` topic, its raw records: each is an
+            `ExternalRecord`, or only its value.
         until: how far the time of all keys advances after the last event, which closes windows. Only final rows reach the
             pipelines that read another pipeline.
         topic: the topic of the events, instead of a dict.
@@ -160,13 +190,17 @@ def run(
         SchemaError: an event or a version does not fit its schema.
     """
     deployment = Deployment(Catalog([declaration_of(declared, schema_dir)]))
+    for notice in deployment.catalog.notices:
+        sys.stderr.write(f"fluvial: {notice}\n")
     with announced_compilation(lambda message: sys.stderr.write(f"fluvial: {message}\n")):
         worker = MemoryWorker(deployment, lookups_in_memory(deployment, lookups or {}))
-        for name, some in events.items() if isinstance(events, Mapping) else [(topic, events)]:
-            worker.publish_events(deployment.source(name), list(some))
+        by_topic, not_copied = deployment.read_inputs(events if isinstance(events, Mapping) else {topic: events})
+        for name, some in by_topic.items():
+            worker.publish_events(name, some)
         if until is not None:
             worker.publish_ticks(milliseconds(until))
-        return worker.run()
+        result = worker.run()
+    return replace(result, dead_letters=[*not_copied, *result.dead_letters])
 
 
 def declaration_of(declared: Pipeline | Declaration, schema_dir: Path) -> Declaration:
@@ -174,7 +208,7 @@ def declaration_of(declared: Pipeline | Declaration, schema_dir: Path) -> Declar
     return declared if isinstance(declared, Declaration) else Declaration((declared,), schema_dir=schema_dir)
 
 
-def encoded(deployment: Deployment, topic: str, events: Iterable[Event]) -> Iterator[tuple[Event, bytes]]:
+def encoded(deployment: Deployment, topic: str, events: Iterable[object]) -> Iterator[tuple[Event, bytes]]:
     """Yield events with all times in epoch milliseconds, and their record values.
 
     Raises:
@@ -183,9 +217,14 @@ def encoded(deployment: Deployment, topic: str, events: Iterable[Event]) -> Iter
     writer = deployment.writer(topic)
     times = {f["name"] for f in deployment.schemas[topic]["fields"] if "timestamp-millis" in str(f["type"])}
     fields = [f["name"] for f in deployment.schemas[topic]["fields"]]
+    hint = f"use {', '.join(fields)}"
+    if (declared := deployment.catalog.event_topics.get(topic)) and declared.source:
+        hint += f'; for raw records, add topic="{declared.source.topic}"'
     for number, event in enumerate(events):
+        if not isinstance(event, Mapping):
+            raise SchemaError(f"event {number}: a {type(event).__name__}, not a dict of fields", hint=hint)
         if unknown := [name for name in event if name not in fields]:
-            raise SchemaError(f"event {number}: {topic} has no field {unknown[0]}", hint=f"use {', '.join(fields)}")
+            raise SchemaError(f"event {number}: {topic} has no field {unknown[0]}", hint=hint)
         plain = {k: milliseconds(v) if k in times else v for k, v in event.items()}
         try:
             yield plain, writer.write(plain)
@@ -193,7 +232,7 @@ def encoded(deployment: Deployment, topic: str, events: Iterable[Event]) -> Iter
             raise SchemaError(f"event {number}: {e.message}", hint=e.hint) from None
 
 
-def lookups_in_memory(deployment: Deployment, versions: Mapping[str, Iterable[Event]]) -> Lookups:
+def lookups_in_memory(deployment: Deployment, versions: Mapping[str, TopicInput]) -> Lookups:
     """Return lookups whose versions, by name, all pipelines know from their start.
 
     Raises:
@@ -201,7 +240,7 @@ def lookups_in_memory(deployment: Deployment, versions: Mapping[str, Iterable[Ev
     """
     tables = {name: LookupTable(lookup) for name, lookup in deployment.catalog.lookups.items()}
     for name, some in versions.items():
-        append_versions(deployment, tables[find_lookup(deployment.catalog, name).name], some)
+        append_versions(deployment, tables[find_lookup(deployment.catalog, name).name], list_items(some, name))
     starts = {(p.name, lookup.name): tables[lookup.name].end for p in deployment.pipelines for lookup in p.join}
     return Lookups(tables, starts)
 
@@ -238,6 +277,8 @@ class MemoryWorker:
         # The given events with their numbers, by topic, partition and offset.
         self._events: dict[tuple[str, int, int], tuple[int, Event]] = {}
         self._tables: dict[str, dict[tuple[Any, ...], dict[str, Any]]] = {p.name: {} for p in deployment.pipelines}
+        # By rule, key and the start of the window.
+        self._alerts: dict[tuple[str, str, datetime], dict[str, Any]] = {}
         self._late: list[tuple[int, LateEvent]] = []
         self._invalid: list[tuple[int, InvalidEvent]] = []
 
@@ -267,7 +308,7 @@ class MemoryWorker:
             while unread := [place for place, log in self._logs.items() if len(log) > self._stages[place].next_offset]:
                 for place in unread:
                     self._process(place)
-            if not self._repair():
+            if not self._repair() and not self._correct_alerts():
                 break
         for stage in self._stages.values():
             self._write_rows(stage.open_rows())
@@ -279,6 +320,7 @@ class MemoryWorker:
             },
             [late for _, late in sorted(self._late, key=itemgetter(0))],
             [invalid for _, invalid in sorted(self._invalid, key=itemgetter(0))],
+            [alert for _, alert in sorted(self._alerts.items()) if alert["state"] != WITHDRAWN],
         )
 
     def _new_stage(self, topic: str, partition: int) -> PartitionStage:
@@ -297,6 +339,7 @@ class MemoryWorker:
         stage, log = self._stages[place], self._logs[place]
         output = stage.process(columns_of(*place, log[stage.next_offset :], len(log)))
         self._write_rows(output)
+        self._write_alerts(output)
         for _, columns in output.late:
             for late in _rows(columns, {}):
                 number, event = self._event_at(place, late["source_offset"])
@@ -328,8 +371,37 @@ class MemoryWorker:
             if isinstance(correction, Correction):
                 self._write_rows(StageOutput(rows=[(job.pipeline, correction.result_rows)]))
                 self._delete_rows(correction)
+                self._append_copies(encoder.encode_alert_requests(correction, stage.partition))
             self._append_copies(encoder.encode_copies(correction))
         return recomputation.settlement()
+
+    def _correct_alerts(self) -> bool:
+        """Answer the requests that repairs have made for corrections of alerts; return whether there were any."""
+        history = MemoryHistory(cache(self._read_table))
+        due = [(place, *rule) for place, stage in self._stages.items() for rule in correctable_operators(stage)]
+        for place, branch, operator in due:
+            stage = self._stages[place]
+            job = operator.correction_job(list(operator.pending_keys), branch.next_offset)
+            for answer in compute_answers(history, job):
+                record = message_record(stage.plan, stage.partition, answer)
+                self._append(place, record.key, record.value, record.headers)
+        return bool(due)
+
+    def _read_table(self, name: str) -> list[dict[str, Any]]:
+        """Return the rows of a pipeline, or the alerts, with times in epoch ms."""
+        rows = list(self._alerts.values()) if name == ALERTS_TABLE else list(self._tables[name].values())
+        return [
+            {column: ms_from_datetime(cell) if isinstance(cell, datetime) else cell for column, cell in row.items()}
+            for row in rows
+        ]
+
+    def _write_alerts(self, output: StageOutput) -> None:
+        topic = self._deployment.catalog.kafka.topic(ALERTS_TOPIC)
+        for columns in output.alerts:
+            for alert in _rows(columns, self._deployment.schemas[topic]):
+                key = alert["rule"], alert["key"], alert["window_start"]
+                if key not in self._alerts or self._alerts[key]["source_offset"] <= alert["source_offset"]:
+                    self._alerts[key] = alert
 
     def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
         counts = dict.fromkeys(self._deployment.plans, PARTITIONS)

@@ -1,0 +1,99 @@
+"""Convert the records that a test gives for an external topic, with the code of the copier."""
+
+import io
+import json
+import struct
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from typing import Any
+
+import fastavro
+
+from fluvial.avro.schema import StaticSchemas
+from fluvial.declare.topics import Topic
+from fluvial.errors import SchemaError
+from fluvial.producers.external.avro_format import AvroFormat
+from fluvial.producers.external.conversion import Converter
+from fluvial.producers.external.json_format import JsonFormat
+from fluvial.records import RecordColumns, RowError
+from fluvial.testing.inputs import Event, ExternalRecord, InvalidEvent, decode_events
+from fluvial.timestamps import ms_from_datetime, parse_time
+from fluvial.transport.messages import PlainRecord, columns_of
+
+_NO_TIMESTAMP = -1
+
+
+def copy_records(
+    topic: Topic, schema: Mapping[str, Any], given: Sequence[Any]
+) -> tuple[list[Event], list[InvalidEvent]]:
+    """Return the events and the dead letters that result from records in one partition of a topic's source.
+
+    Raises:
+        SchemaError: a record cannot be written in the format of the source.
+    """
+    assert topic.source is not None
+    record_format = _JsonValues() if topic.source.format == "json" else _RegisteredValues()
+    records = []
+    for offset, item in enumerate(given):
+        record = item if isinstance(item, ExternalRecord) else ExternalRecord(item)
+        try:
+            value = record_format.encode(offset, record)
+        except Exception as error:  # fastavro passes on any exception
+            raise SchemaError(
+                f"record {offset} of {topic.source.topic} cannot be written as {topic.source.format}: {error}",
+                hint="give a dict with its fields, which fits the schema if it has one",
+            ) from error
+        headers = [(name, _as_bytes(header)) for name, header in record.headers.items()]
+        records.append(PlainRecord(offset, _timestamp_ms(record), _as_bytes(record.key), value, headers))
+    converter = Converter(topic, schema, record_format, 1)
+    conversion = converter.convert(columns_of(topic.source.topic, 0, records, len(records)))
+    invalid = [InvalidEvent(given[error.row], error.error_type, error.message) for error in conversion.errors]
+    return decode_events(conversion.events.values, schema), invalid
+
+
+class _JsonValues(JsonFormat):
+    """Writes and reads JSON."""
+
+    def encode(self, offset: int, record: ExternalRecord) -> bytes | None:
+        return _as_bytes(record.value)
+
+
+class _RegisteredValues:
+    """Avro or Protobuf without a registry. Values without a schema are passed on as they are."""
+
+    def __init__(self) -> None:
+        self._schemas: list[dict[str, Any]] = []
+        self._decoded: dict[int, dict[str, Any]] = {}
+
+    def encode(self, offset: int, record: ExternalRecord) -> bytes | None:
+        if record.value is None:
+            return None
+        if not isinstance(record.value, Mapping):
+            raise TypeError(f"its value is a {type(record.value).__name__}")
+        if record.schema is None:
+            self._decoded[offset] = dict(record.value)
+            return b""
+        schema = dict(record.schema)
+        if schema not in self._schemas:
+            self._schemas.append(schema)
+        datum = io.BytesIO()
+        fastavro.schemaless_writer(datum, schema, record.value)
+        return struct.pack(">BI", 0, self._schemas.index(schema) + 1) + datum.getvalue()
+
+    def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
+        documents, errors = AvroFormat(StaticSchemas(dict(enumerate(self._schemas, 1)))).decode(records)
+        documents = [self._decoded.get(offset, document) for offset, document in enumerate(documents)]
+        return documents, [error for error in errors if error.row not in self._decoded]
+
+
+def _as_bytes(value: object) -> bytes | None:
+    if value is None or isinstance(value, bytes):
+        return value
+    return (value if isinstance(value, str) else json.dumps(value, default=str)).encode()
+
+
+def _timestamp_ms(record: ExternalRecord) -> int:
+    time = parse_time(record.timestamp, datetime.now(UTC)) if isinstance(record.timestamp, str) else record.timestamp
+    if time is None:
+        return _NO_TIMESTAMP
+    return ms_from_datetime(time) if isinstance(time, datetime) else time
