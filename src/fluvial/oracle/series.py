@@ -10,6 +10,8 @@ from typing import Any, NamedTuple
 from fluvial.aggregates import OrderedAggregate
 from fluvial.oracle.methods import State, built_in_name, call, result_of
 
+_HOUR_MS = 3_600_000
+
 Event = Mapping[str, Any]
 # (offset, event time, event) of an aggregated event.
 HeldEvent = tuple[int, int, Event]
@@ -73,35 +75,67 @@ class Series:
 
 @dataclass(frozen=True, slots=True)
 class _Meter:
-    """The last accepted reading; and if the last change was a reset, the reading before it and its step."""
+    """What a meter's readings leave for the next one.
+
+    Attributes:
+        previous: the last accepted reading.
+        before_reset, reset_step: if the last change was a reset, the reading before it and its step.
+        unchanged_ms: for how long the value of ``previous`` was repeated.
+        skipped: the first and the last of the skipped readings since, as far back as they continue each other.
+        exchange: while it can be taken back, the last reading of the old meter and the first of the new one.
+    """
 
     previous: Reading
     before_reset: Reading | None = None
     reset_step: float = 0.0
+    unchanged_ms: int = 0
+    skipped: tuple[Reading, Reading] | None = None
+    exchange: tuple[Reading, Reading] | None = None
 
 
 def _step(increase: Any, meter: _Meter | None, reading: Reading) -> tuple[_Meter, float]:
     if meter is None:
         return _Meter(reading), 0.0
 
-    def is_plausible(step: float, since: Reading) -> bool:
-        return increase.max_rate is None or not abs(step) * 3_600_000 > increase.max_rate * (reading.time - since.time)
+    def is_plausible(step: float, since: int) -> bool:
+        return increase.max_rate is None or not abs(step) * _HOUR_MS > increase.max_rate * (reading.time - since)
 
-    previous, before_reset = meter.previous, meter.before_reset
+    def is_near(other: Reading) -> bool:
+        return is_plausible(reading.value - other.value, other.time)
+
+    def is_reset_of(other: Reading) -> bool:
+        return bool(increase.reset_below and other.value > 0 and reading.value < increase.reset_below * other.value)
+
+    def returns_to(other: Reading) -> bool:
+        return other.value > 0 and reading.value >= increase.reset_below * other.value and is_near(other)
+
+    def accept(exchange: tuple[Reading, Reading] | None) -> _Meter:
+        exchange = None if exchange is None or is_near(exchange[0]) else exchange
+        if change:
+            return _Meter(reading, exchange=exchange)
+        unchanged_ms = meter.unchanged_ms + reading.time - previous.time
+        return replace(meter, previous=reading, unchanged_ms=unchanged_ms, skipped=None, exchange=exchange)
+
+    previous = meter.previous
     change = reading.value - previous.value
-    if increase.reset_below and previous.value > 0 and reading.value < increase.reset_below * previous.value:
-        for step in [*([change + increase.wraps_at] if increase.wraps_at else []), reading.value]:
-            if is_plausible(step, previous):
-                return _Meter(reading, previous, step), step
-    elif is_plausible(change, previous):
-        return replace(meter, previous=reading) if change == 0 else _Meter(reading), change
-    if (
-        before_reset is not None
-        and reading.value >= increase.reset_below * before_reset.value
-        and is_plausible(reading.value - before_reset.value, before_reset)
-    ):
-        return _Meter(reading), reading.value - before_reset.value - meter.reset_step
-    return meter, 0.0
+    is_reset = is_reset_of(previous)
+    is_wrap = is_reset and increase.wraps_at and is_plausible(change + increase.wraps_at, previous.time)
+    step = change + increase.wraps_at if is_wrap else reading.value if is_reset else change
+    fits = is_plausible(step, previous.time)
+    if not fits and meter.before_reset and returns_to(meter.before_reset):
+        return accept(None), reading.value - meter.before_reset.value - meter.reset_step
+    if (is_reset or not fits) and meter.exchange and returns_to(meter.exchange[0]):
+        old, new = meter.exchange
+        return accept(None), reading.value - old.value - (previous.value - new.value)
+    first = reading
+    if meter.skipped and is_near(meter.skipped[1]) and not is_reset_of(meter.skipped[1]):
+        first = meter.skipped[0]
+    changed_at = previous.time - (meter.unchanged_ms if change > 0 and previous.value > 0 else 0)
+    if reading.time - first.time >= _HOUR_MS and not is_wrap and (is_reset or not is_plausible(change, changed_at)):
+        return accept((previous, first)), reading.value - first.value
+    if not fits:
+        return replace(meter, skipped=(first, reading)), 0.0
+    return _Meter(reading, previous, step) if is_reset else accept(meter.exchange), step
 
 
 def _increase(increase: Any, meter: _Meter | None, readings: list[Reading], start: int, end: int) -> float | None:

@@ -60,6 +60,16 @@ def table_of(pipeline: Pipeline, readings: list[Any], batch: int = 10_000) -> di
         pytest.param({"max_rate": 50}, [9_000, 0, 0, 9_020], [0, 0, 0, 20], id="zero twice"),
         pytest.param({"max_rate": 50}, [9_000, 7, 9_020], [0, 7, 13], id="reset taken back"),
         pytest.param({"max_rate": 50}, [9_000, 3, 8, 9_020, 12], [0, 3, 5, 0, 4], id="foreign reading after a reset"),
+        pytest.param({}, [9_000, 0, 9_020], [0, 0, 9_020], id="zero without a rate"),
+        pytest.param({"max_rate": 50}, [0, 9_000, 9_001, 9_003], [0, 0, 1, 2], id="first reading is zero"),
+        pytest.param({"max_rate": 50}, [99_999, 700, 701, 703], [0, 0, 1, 2], id="first reading is foreign"),
+        pytest.param({"max_rate": 50}, [9_000, 60, 61, 63], [0, 0, 1, 2], id="new meter is lower"),
+        pytest.param({"max_rate": 50}, [100, 300, 300, 300, 300, 301], [0, 0, 0, 0, 0, 1], id="new meter is higher"),
+        pytest.param({"max_rate": 50}, [9_000, 8_500, 8_501], [0, 0, 1], id="new meter is a little lower"),
+        pytest.param({"max_rate": 50}, [9_000, 0, 500, 501], [0, 0, 0, 1], id="zero during an exchange"),
+        pytest.param({"max_rate": 50}, [10, 9_000, 9_001, 9_003, 18], [0, 0, 1, 2, 5], id="exchange taken back"),
+        pytest.param({"max_rate": 50}, [10, 10, 10, 130, 131, 132], [0, 0, 0, 0, 0, 122], id="stuck reading"),
+        pytest.param({"max_rate": 50}, [100, None, None, 240], [0, None, None, 140], id="gap"),
     ],
 )
 def test_steps_of_a_meter(options: dict[str, Any], hourly_readings: list[Any], steps: list[Any]) -> None:
@@ -96,6 +106,28 @@ def test_early_and_final_rows_of_a_faulty_meter_equal_the_oracle(window: Any) ->
     rows, _, _ = run_batches(pipeline, [[record] for record in log], FIELDS)
 
     assert sorted(map(repr, rows)) == sorted(map(repr, run(pipeline, log).rows))
+
+
+def test_coarse_steps_of_frequent_readings_are_no_exchange() -> None:
+    readings = [("m", second * 1_000, 100.0 + second // 600) for second in range(0, 7_200, 10)]
+
+    assert list(table_of(pipeline_of(Increase("value", max_rate=30), Tumbling(HOUR_MS)), readings).values()) == [5, 6]
+
+
+@pytest.mark.parametrize("options", [{}, {"wraps_at": 1_000}, {"reset_below": 0}], ids=str)
+def test_meters_that_replace_each_other_equal_the_oracle(options: dict[str, Any]) -> None:
+    rng = random.Random(1)
+    totals = [0.0, 50.0, 400.0, 900.0]
+    meter = 0
+    readings = []
+    for number in range(1_500):
+        meter = rng.randrange(4) if rng.random() < 0.2 else meter
+        totals[meter] = (totals[meter] + rng.choice((0, 0, 3.3, 9.1))) % 1_000
+        readings.append(("m", number * HOUR_MS // 2, 0.0 if rng.random() < 0.04 else totals[meter]))
+    pipeline = pipeline_of(Increase("value", max_rate=20, **options), Tumbling(HOUR_MS))
+
+    expected = [row["result"] for row in run(pipeline, records_of(readings), exhausted=True).rows]
+    assert list(table_of(pipeline, readings, batch=400).values()) == expected
 
 
 def test_readings_are_kept_only_until_their_window_closes() -> None:
