@@ -10,6 +10,7 @@ from types import FunctionType
 from typing import Any
 
 from fluvial.aggregates import Aggregate
+from fluvial.aggregates.series import EXCHANGE_STATE, Increase
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.function_digests import FunctionDescriber, ReleasedFunctionDescriber
@@ -91,7 +92,10 @@ def _own_code(kind: type[Aggregate]) -> dict[str, Any]:
         for name, method in vars(base).items()
         if name in ("start", "open", "locate", "add", "merge", "close", "result")
     }
-    types = [[(name, one.__name__) for name, one in fields.items()] for fields in (kind.inputs, kind.state)]
+    # Subclasses of `Increase` continue the checkpoints of version 0.2, which lack these fields.
+    added = EXCHANGE_STATE if issubclass(kind, Increase) else {}
+    state = {name: one for name, one in kind.state.items() if name not in added}
+    types = [[(name, one.__name__) for name, one in fields.items()] for fields in (kind.inputs, state)]
     bases = [base.__name__ for base in kind.__mro__ if not base.__name__.startswith("_")]
     return {"<class>": (bases, methods, types, kind.result_type.__name__, kind.is_null_if_empty)}
 
