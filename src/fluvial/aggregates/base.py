@@ -244,7 +244,22 @@ class OrderedAggregate(Aggregate):
 
     The state passes through all of the key's earlier events, so it can hold the reading before the window. Then follow
     ``open``, ``add`` for each event of the window, ``close`` and ``result``. ``state.count`` counts from ``open``.
+
+    Attributes:
+        series_fields: the fields in the pipeline's key or in filters that never interrupt a series of readings. The planner
+            refuses or warns about others, such as a tariff. It changes no result.
     """
+
+    series_fields: str | tuple[str, ...] = dataclasses.field(
+        default=(), kw_only=True, repr=False, metadata={"fingerprint": False}
+    )
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        names: object = (self.series_fields,) if isinstance(self.series_fields, str) else self.series_fields
+        if not isinstance(names, list | tuple) or not all(isinstance(name, str) for name in names):
+            self.refuse(f"series_fields is {self.series_fields!r}, but must be the name of a field, or several")
+        object.__setattr__(self, "series_fields", tuple(names))
 
     def open(self, state: Any, start: int) -> None:
         """Reset what belongs to one window, which begins at ``start`` (epoch ms)."""
