@@ -35,6 +35,7 @@ from fluvial.declare.plans import TopicPlan, plan_topics, select_pipelines
 from fluvial.declare.previews import preview_interval
 from fluvial.declare.record_keys import IsDeployed, choose_record_key
 from fluvial.declare.row_schemas import field_kind, field_type, rekeyed_schema, result_schema, selected_schema
+from fluvial.declare.series_checks import check_series
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SHIPPED_TOPICS, SOURCE_SUFFIX, Topic
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.settings import KafkaSettings
@@ -294,7 +295,7 @@ class _Planner:
         else:
             # Two devices can send the same sequence number at the same time.
             scope = stated.identity_scope if declared.identity_has_time else ()
-        pipeline = self._bind(pipeline, topic.name)
+        pipeline = self._bind(pipeline, topic.name, topic)
         is_in_place = topic.key in pipeline.key and pipeline.explode is None
         if pipeline.identity and not (is_in_place and _names_its_event(declared)):
             scope = tuple(name for name in scope if name not in (*pipeline.key, *pipeline.identity))
@@ -318,7 +319,7 @@ class _Planner:
         check_weights(pipeline, source)
         if isinstance(pipeline.aggregates, NamedAggregates):
             pipeline = replace(pipeline, aggregates=pipeline.aggregates.over_rows_of(source.named_aggregates))
-        return self._repartition(self._bind(pipeline, source.result_topic), source)
+        return self._repartition(self._bind(pipeline, source.result_topic, source), source)
 
     def _read_join(self, declared: Pipeline, join: Join) -> Pipeline:
         left, right = (self._event_topic(self._kafka.topic(side.name)).name for side in (join.left, join.right))
@@ -353,12 +354,13 @@ class _Planner:
         if not is_default(declared.event_time) and declared.event_time != announced:
             raise PipelineError(f"{where}: the time of {rekey.topic} is {announced}", hint="remove event_time")
         pipeline = replace(declared, source=rekey.topic, event=rekey.event, event_time=announced, upstream=(rekey,))
-        return self._bind(pipeline, rekey.topic)
+        return self._bind(pipeline, rekey.topic, None)
 
-    def _bind(self, pipeline: Pipeline, source: str) -> Pipeline:
+    def _bind(self, pipeline: Pipeline, source: str, origin: Topic | Pipeline | None) -> Pipeline:
         """Check a pipeline against the schema of a topic, and return it with the topic's full name."""
         pipeline = replace(pipeline, join=bind_lookups(pipeline, self.schemas[source]))
         check_fields(pipeline, self.schemas[source])
+        self.notices += check_series(pipeline, self.schemas[source], origin)
         events = selected_schema(pipeline, self.schemas[source])
         integers = tuple(name for name in pipeline.key if field_kind(field_type(events, name, source)) == "integer")
         return replace(

@@ -35,7 +35,7 @@ def test_site_hour_has_the_consumption_and_the_mean_of_all_readings(tmp_path: Pa
 
 
 def test_own_aggregate_returns_the_share_above_its_limit(tmp_path: Path) -> None:
-    aggregates = {"hot": run_example(1, tmp_path)["ShareAbove"]("value", limit=30)}
+    aggregates = {"hot": run_example(2, tmp_path)["ShareAbove"]("value", limit=30)}
     pipeline = Pipeline("iot.readings", key="sensor_id", window=Tumbling(3_600_000), aggregates=aggregates, table="hot")
     events = events_of([("a", "temperature", minute, value) for minute, value in enumerate((20.0, 30.0, 31.0, 25.0))])
     assert testing.run(pipeline, events).rows[0]["hot"] == 0.25

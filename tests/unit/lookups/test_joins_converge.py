@@ -148,10 +148,33 @@ def test_rows_are_joined_and_everything_downstream_is_corrected(seed: int) -> No
         assert_equal_to_sql(pipeline, tables[pipeline.name], statement, readings=readings, **worker.lookup_tables())
 
 
+@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.extended
+def test_no_former_session_remains_after_versions_of_rows_and_lookups(seed: int) -> None:
+    window = Session((1, 3, 8)[seed % 3] * MINUTE_MS)
+    minutes = totals("minutes", key="meter", window=Tumbling(MINUTE_MS))
+    rollup = {"source": minutes, "value": "sum", "window": window}
+    pipelines = [
+        totals("plain", key="meter", window=window),
+        totals("buildings", join=METERS, key="building", window=window),
+        totals("cheap", join=(METERS, PRICES), key="meter", window=window, where=lambda events: events["price"] < 1),
+        totals("singles", key=(), where=lambda rows: rows["count"] == 1, **rollup),
+        totals("tariffs", join=METERS, key="tariff", **rollup),
+    ]
+
+    worker, readings, tables = run_interleaved(pipelines, seed)
+
+    in_order = sorted(readings, key=lambda reading: reading["event_time"])
+    expected = testing.run(declare(*pipelines), in_order, until=UNTIL_MS, lookups=worker.versions)
+    assert_same_tables(tables, expected.tables)
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 def test_ordered_aggregates_end_as_if_all_versions_had_been_known(seed: int) -> None:
     steps = replace(
-        totals("steps", join=METERS, key=("meter", "tariff")), value=None, aggregates={"up": Increase("used")}
+        totals("steps", join=METERS, key=("meter", "tariff")),
+        value=None,
+        aggregates={"up": Increase("used", series_fields="tariff")},
     )
 
     worker, readings, tables = run_interleaved([steps], seed)
