@@ -19,7 +19,7 @@ from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.plans import TopicPlan
 from fluvial.engine.keys import as_key_text
-from fluvial.engine.layout import EVENT, FILTERED
+from fluvial.engine.layout import EVENT, FILTERED, FOREVER, Table
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
 from fluvial.records import EARLIEST_MS, I64, Column, RecordColumns, is_null
@@ -32,6 +32,9 @@ from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_
 MARK_KEY = b"\0fluvial-lookups"
 # A field that is 1 in the events that were filtered because the join has left them without a key.
 UNMATCHED = "__unmatched"
+# Fields with the half-open range of the partition's offsets in which an event has had a match.
+MATCHED_SINCE = "__matched_since"
+MATCHED_UNTIL = "__matched_until"
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,23 +79,30 @@ class LookupJoin:
             batch = _with_columns(batch, table.fields_of(table.match(keys, times, position)))
         return batch
 
-    def changed_events(self, batch: StageBatch, former_positions: Sequence[I64]) -> StageBatch:
-        """Return the events that other versions matched at some ascending earlier positions: once for each match, then or now."""
+    def all_matches(self, batch: StageBatch, marks: Sequence[Table]) -> StageBatch:
+        """Return each event once for each match, now or at an earlier position, with `MATCHED_SINCE` and `MATCHED_UNTIL`.
+
+        ``marks`` has for each lookup the earlier ``position``, ascending, and the ``offset`` of the mark that has replaced it.
+        """
         batch = take_batch(batch, np.flatnonzero(batch.kind == EVENT))
-        for lookup, table, position, former in zip(
-            self.pipeline.join, self.tables, self.positions, former_positions, strict=True
+        since = batch.offset
+        until = np.full(len(batch), FOREVER)
+        for lookup, table, position, own_marks in zip(
+            self.pipeline.join, self.tables, self.positions, marks, strict=True
         ):
             keys, times = as_key_text(batch.events.columns[lookup.event_field]), _times(self.pipeline, batch)
+            former = own_marks["position"]
             rows = table.match(keys, times, position)
-            matches = [(np.arange(len(batch)), rows.copy())]
+            matches = [(np.arange(len(batch)), rows.copy(), until)]
             while passed := int(np.searchsorted(former, (offsets := table.offsets_of(rows)).max(initial=-1), "right")):
                 events = np.flatnonzero(offsets >= former[passed - 1])
                 rows[events] = table.match(keys.take(events), times[events], int(former[passed - 1]))
-                matches.append((events, rows[events]))
-            events, rows = np.concatenate(matches, axis=1)
+                matches.append((events, rows[events], np.minimum(until[events], own_marks["offset"][passed - 1])))
+            events, rows, until = np.concatenate(matches, axis=1)
+            marked_at = np.append(0, own_marks["offset"])[np.searchsorted(former, table.offsets_of(rows), "right")]
+            since = np.maximum(since[events], marked_at)
             batch = _with_columns(take_batch(batch, events), table.fields_of(rows))
-        _, event, counts = np.unique(batch.offset, return_inverse=True, return_counts=True)
-        return take_batch(batch, np.flatnonzero(counts[event] > 1))
+        return _with_columns(batch, {MATCHED_SINCE: longs(since), MATCHED_UNTIL: longs(until)})
 
 
 class LookupChange(NamedTuple):

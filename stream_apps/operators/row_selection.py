@@ -11,10 +11,8 @@ from fluvial.declare.row_schemas import UPSTREAM_VERSION
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.records import RecordColumns
-from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction
-from fluvial.stream_apps.validation import Rejection, reject_invalid_events
 
 # Whether corrections are filtered, or kept as events besides the versions that they replace.
 Corrections = Literal["filter", "keep"]
@@ -43,17 +41,14 @@ class RowSelection(Selection):
         super().__init__(pipeline, generation=generation, upstream_partitions=upstream_partitions)
         self._corrections = corrections
 
-    def apply(self, records: RecordColumns, batch: StageBatch) -> tuple[StageBatch, list[Rejection]]:
-        """See `Selection.apply`."""
+    def filter_copies(self, records: RecordColumns, batch: StageBatch) -> StageBatch:
+        """See `Selection.filter_copies`."""
         has_version = batch.events.longs(UPSTREAM_VERSION).valid
         if not has_version.any():
-            return super().apply(records, batch)
+            return super().filter_copies(records, batch)
         batch = replace(batch, kind=np.where(has_version, np.uint8(FILTERED), batch.kind))
-        if self._pipeline.is_repartitioned:
-            batch = self._filter_repeated_copies(records, batch)
-        if self._corrections == "keep":
-            batch = self._keep_corrections(batch)
-        return reject_invalid_events(self._pipeline, apply_functions(self._pipeline, batch))
+        batch = super().filter_copies(records, batch)
+        return self._keep_corrections(batch) if self._corrections == "keep" else batch
 
     def _keep_corrections(self, batch: StageBatch) -> StageBatch:
         events = batch.events

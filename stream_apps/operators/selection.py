@@ -34,9 +34,13 @@ class Selection:
         Raises:
             PipelineError: a function of the pipeline fails.
         """
-        if self._pipeline.is_repartitioned:
-            batch = self._filter_repeated_copies(records, batch)
-        return reject_invalid_events(self._pipeline, apply_functions(self._pipeline, batch))
+        return reject_invalid_events(
+            self._pipeline, apply_functions(self._pipeline, self.filter_copies(records, batch))
+        )
+
+    def filter_copies(self, records: RecordColumns, batch: StageBatch) -> StageBatch:
+        """Do only the first step of `apply`: filter the copies that do not count, whatever their fields are."""
+        return self._filter_repeated_copies(records, batch) if self._pipeline.is_repartitioned else batch
 
     def _filter_repeated_copies(self, records: RecordColumns, batch: StageBatch) -> StageBatch:
         events = batch.events

@@ -17,6 +17,7 @@ from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookups import LiveJoin, LookupChange, LookupJoin
 from fluvial.stream_apps.repair.pending import blank_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS
+from fluvial.stream_apps.validation import take_batch
 
 # The `is_row` of a pending entry for new versions. Its `key` is the offset of their mark.
 NEW_VERSIONS = 2
@@ -42,9 +43,14 @@ class JobJoin:
         Raises:
             PipelineError: a function of the pipeline fails.
         """
-        pipeline, former = self.current.pipeline, self.former
-        positions = [np.unique(former["position"][former["lookup"] == n]) for n in range(len(pipeline.join))]
-        return apply_functions(pipeline, self.current.changed_events(batch, positions))
+        matches = self.all_matches(batch)
+        _, event, counts = np.unique(matches.offset, return_inverse=True, return_counts=True)
+        return apply_functions(self.current.pipeline, take_batch(matches, np.flatnonzero(counts[event] > 1)))
+
+    def all_matches(self, batch: StageBatch) -> StageBatch:
+        """Return `LookupJoin.all_matches` at its positions."""
+        former = self.former[np.argsort(self.former["position"], kind="stable")]
+        return self.current.all_matches(batch, [former[former["lookup"] == n] for n in range(len(self.current.tables))])
 
 
 class FormerPositions:

@@ -4,9 +4,10 @@ import numpy as np
 
 from fluvial.declare.windows import Session
 from fluvial.engine.layout import EVENT
+from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.windows import Aggregated
-from fluvial.records import I64, EventColumns
-from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find
+from fluvial.records import I64, EventColumns, Mask
+from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find, pairs
 
 
 def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
@@ -45,3 +46,14 @@ def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
     row = find(codes[order], combine(combine(key, key), first_start))
     is_in_row = np.append(closed_at[order], -1)[row] > offset
     return events[(window.end_of(first_start) <= aggregation.closed_for(key)) & ~is_in_row]
+
+
+def starts_session(aggregated: Aggregated, events: I64) -> Mask:
+    """Return which of some events, by their numbers, start a session that is open or that their batch has closed."""
+    windows = aggregated.aggregation.windows
+    if not len(events) or not isinstance(windows, SessionWindows):
+        return np.zeros(len(events), np.bool_)
+    rows = EventColumns(aggregated.columns, np.ones(len(aggregated.keys), np.bool_), ())
+    open_keys, open_starts, _ = windows.open_spans()
+    starts = np.append(pairs(open_keys, open_starts), pairs(aggregated.keys, rows.longs("window_start").values))
+    return np.isin(pairs(aggregated.inputs.key[events], aggregated.inputs.time[events]), starts)

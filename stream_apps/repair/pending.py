@@ -61,6 +61,10 @@ def new_entries(keys: I64, times: I64) -> Table:
 
 def merge_entries(entries: Table, window: Window) -> Table:
     """Return one entry per key and window; or per several windows, if they would be more than half of `MOST_ENTRIES`."""
+    is_start = entries["may_start"] == 1
+    if 0 < is_start.sum() <= MOST_ENTRIES // 4:
+        # They stay apart: each event in the range of such an entry gets a tombstone.
+        return np.concatenate([merge_entries(entries[~is_start], window), entries[is_start]])
     if len(entries) < 2:
         return entries
     entries = entries[np.lexsort((entries["first"], entries["key"], entries["is_row"]))]

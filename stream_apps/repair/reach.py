@@ -11,7 +11,7 @@ from fluvial.declare.windows import Session
 from fluvial.engine.layout import Table
 from fluvial.engine.rows import Rows
 from fluvial.records import I64, Column, Longs, is_null
-from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes
+from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,22 +58,21 @@ def has_long_memory(pipeline: Pipeline) -> bool:
 
 
 class SeenEvents:
-    """Key, time and offset of the events of a recomputation, as far as `find_reach` and sessions need them."""
+    """Key and time of the events of a recomputation, as far as `find_reach` needs them."""
 
     def __init__(self, pipeline: Pipeline) -> None:
         self._pipeline = pipeline
         self._ordered = [pipeline.named_aggregates[name] for name in pipeline.named_aggregates.ordered()]
-        self._is_needed = bool(self._ordered) or isinstance(pipeline.window, Session)
-        self._parts = [np.zeros((3 + len(self._ordered), 0), np.int64)]
+        self._parts = [np.zeros((2 + len(self._ordered), 0), np.int64)]
         self.size_bytes = 0
 
-    def add(self, keys: I64, offsets: I64, columns: Mapping[str, Column]) -> None:
+    def add(self, keys: I64, columns: Mapping[str, Column]) -> None:
         """Add events."""
-        if not self._is_needed:
+        if not self._ordered:
             return
         filters, times = self._pipeline.named_aggregates.filter_of_function(), columns[self._pipeline.event_time]
         assert isinstance(times, Longs)
-        rows = [keys, times.values, offsets]
+        rows = [keys, times.values]
         for aggregate in self._ordered:
             is_reading = ~is_null(columns[aggregate.field])
             if aggregate.where is not None:
@@ -86,25 +85,8 @@ class SeenEvents:
 
     def readings(self) -> list[KeyTimes]:
         """Return the readings of each ordered aggregate."""
-        keys, times, _, *flags = np.concatenate(self._parts, axis=1)
+        keys, times, *flags = np.concatenate(self._parts, axis=1)
         return [KeyTimes(keys[flag == 1], times[flag == 1]) for flag in flags]
-
-    def earlier_session_starts(self, gap_ms: int) -> tuple[I64, I64]:
-        """Return key and time of each event that came before its predecessor in time, or has none within the gap."""
-        keys, times, offsets = np.concatenate(self._parts, axis=1)[:3]
-        order = np.lexsort((offsets, times, keys))
-        is_first = np.ones(len(order), np.bool_)
-        is_first[1:] = (np.diff(keys[order]) != 0) | (np.diff(times[order]) != 0)
-        keys, times, offsets = keys[order[is_first]], times[order[is_first]], offsets[order[is_first]]
-        is_start = np.ones(len(keys), np.bool_)
-        is_start[1:] = (np.diff(keys) != 0) | (np.diff(times) > gap_ms) | (np.diff(offsets) < 0)
-        return keys[is_start], times[is_start]
-
-    def within(self, ranges: KeyRanges) -> tuple[I64, I64]:
-        """Return key and time of the events in some ranges."""
-        keys, times = np.concatenate(self._parts, axis=1)[:2]
-        is_inside = ranges.contain(keys, times)
-        return keys[is_inside], times[is_inside]
 
 
 def find_reach(

@@ -7,12 +7,15 @@ import numpy as np
 
 from fluvial.columns import longs
 from fluvial.declare.pipelines import Pipeline
+from fluvial.declare.row_schemas import UPSTREAM_VERSION
 from fluvial.declare.windows import Session
 from fluvial.engine.keys import key_spans, parse_integers
-from fluvial.engine.layout import EVENT, Table
+from fluvial.engine.layout import EVENT, NO_TIME, Table
 from fluvial.engine.rows import Rows
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.records import I64, Column, Longs, Mask, RecordColumns
+from fluvial.stream_apps.operators.functions import apply_functions
+from fluvial.stream_apps.operators.lookups import MATCHED_SINCE, MATCHED_UNTIL
 from fluvial.stream_apps.operators.row_selection import new_selection
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.repair.baselines import choose_starts, continue_from, origins_of, right_again_at
@@ -21,12 +24,13 @@ from fluvial.stream_apps.repair.lookup_changes import NEW_VERSIONS
 from fluvial.stream_apps.repair.pending import MOST_ENTRIES, blank_entries, halve_entry, merge_entries, new_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, TimeRanges, combine, find, hash_keys
 from fluvial.stream_apps.repair.reach import Memory, Reach, SeenEvents, find_reach
+from fluvial.stream_apps.repair.session_starts import MEMBERSHIP, SessionStarts
 from fluvial.stream_apps.repair.slices import Offsets, Read, Requests, Seek, SliceReader
 from fluvial.stream_apps.repair.state import Job, Settlement
 from fluvial.stream_apps.repair.versions import Versions, row_groups, upstream_keys
 from fluvial.stream_apps.repair.withheld import row_codes
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.validation import take_batch
+from fluvial.stream_apps.validation import reject_invalid_events, take_batch
 
 # Later than any event, but adding them to a time does not overflow int64.
 NEVER_LATE_MS = 1 << 60
@@ -328,6 +332,7 @@ class _Windows:
             exported=job.exported,
         )
         self.events = SeenEvents(pipeline)
+        self._starts = SessionStarts(pipeline.window.gap_ms) if isinstance(pipeline.window, Session) else None
         self.versions = Versions(pipeline.rekey, job.generation) if pipeline.rekey and pipeline.reads_rows else None
         # int64[2, n]: key id and time of copies that a correction has replaced, and of events as they were once joined.
         self._superseded = [np.zeros((2, 0), np.int64)]
@@ -340,10 +345,15 @@ class _Windows:
 
     def add(self, records: RecordColumns, batch: StageBatch) -> bool:
         join = self._job.join
+        copies = self._selection.filter_copies(records, batch)
+        batch = self._select(_joined(self._job, copies))
         if join is not None and len(join.former) and self._pipeline.is_selected_by_join:
-            changed = join.changed_events(batch)
+            changed = join.changed_events(copies)
             self._note_superseded(changed, self._find_needed(changed)[1])
-        batch, _ = self._selection.apply(records, _joined(self._job, batch))
+            if self._starts is not None:
+                self._starts.add(self._memberships(self._select(join.all_matches(copies))))
+        elif self._starts is not None:
+            self._starts.add(self._memberships(batch))
         keys, is_needed = self._find_needed(batch)
         if self.versions is not None:
             is_superseded = is_needed & self.versions.is_superseded(batch)
@@ -357,12 +367,38 @@ class _Windows:
         if (previews := self._job.previews) is not None:
             self._fold(previews, *self._find_needed(previews))
 
+    def _select(self, joined: StageBatch) -> StageBatch:
+        return reject_invalid_events(self._pipeline, apply_functions(self._pipeline, joined))[0]
+
+    def _memberships(self, batch: StageBatch) -> Table:
+        """Return the `MEMBERSHIP` of each needed event."""
+        events = batch.events
+        keys, is_needed = self._find_needed(batch)
+        times = events.longs(self._pipeline.event_time).values
+        members = np.zeros(len(batch), MEMBERSHIP)
+        members["key"] = keys
+        members["time"] = times
+        members["offset"] = members["since"] = batch.offset
+        members["until"] = ENDLESS
+        if MATCHED_SINCE in events.columns:
+            members["since"] = events.longs(MATCHED_SINCE).values
+            members["until"] = np.minimum(events.longs(MATCHED_UNTIL).values, ENDLESS)
+        members["is_live"] = (members["since"] == batch.offset) & (batch.offset < members["until"])
+        if self.versions is not None:
+            members["is_live"] &= ~events.longs(UPSTREAM_VERSION).valid
+            members["until"] = np.minimum(members["until"], self.versions.superseded_at(batch))
+        if not self._pipeline.identity_has_time:
+            first_words, second_words = self.aggregation.identities(events, times)
+            members["identity"] = np.where(first_words == NO_TIME, 0, combine(first_words, second_words))
+        return members[is_needed]
+
     def _fold(self, batch: StageBatch, keys: I64, is_needed: Mask) -> None:
         if len(rows := np.flatnonzero(is_needed)):
             batch = take_batch(batch, rows)
             self.aggregation.fold(batch)
-            self.events.add(keys[rows], batch.offset, batch.events.columns)
+            self.events.add(keys[rows], batch.events.columns)
             size_bytes = self.aggregation.state_bytes() + self.events.size_bytes
+            size_bytes += 0 if self._starts is None else self._starts.size_bytes
             self.is_too_large = self._can_be_divided and size_bytes > MOST_STATE_BYTES
 
     def rows(self) -> tuple[Rows, I64]:
@@ -375,19 +411,14 @@ class _Windows:
     ) -> dict[str, Column]:
         """Return the primary keys of rows that may be in the table, but no longer follow from the events."""
         pipeline, window, hashes = self._pipeline, self._pipeline.window, self.hashes()
-        key_ids, times = np.concatenate(self._superseded, axis=1)
-        keys = hashes[key_ids]
-        if isinstance(window, Session):
+        if self._starts is not None:
             sessions = KeyRanges(row_keys[chosen], rows["start"][chosen], rows["end"][chosen])
             may_start = entries[entries["may_start"] == 1]
-            # Live sessions see other versions of rows and lookups, so any of these may have started one.
-            is_unsure = pipeline.reads_rows or pipeline.is_selected_by_join
-            unsure = sessions if is_unsure else KeyRanges(*(may_start[f] for f in ("key", "first", "last")))
-            candidates = [(keys, times), self.events.earlier_session_starts(window.gap_ms), self.events.within(unsure)]
-            keys, starts = np.concatenate(candidates, axis=1)
+            keys, starts = self._starts.find(KeyRanges(may_start["key"], may_start["first"], may_start["last"]))
             is_affected = sessions.contain(keys, starts) | affected.contain(keys, starts)
         else:
-            keys, starts = np.concatenate([(keys, start) for start in window.all_starts(times)], axis=1)
+            key_ids, times = np.concatenate(self._superseded, axis=1)
+            keys, starts = np.concatenate([(hashes[key_ids], start) for start in window.all_starts(times)], axis=1)
             is_affected = affected.overlap(keys, starts, window.end_of(starts) - 1)
         is_obsolete = is_affected & ~np.isin(combine(keys, starts), combine(row_keys, rows["start"]))
         keys, starts = np.unique(np.stack([keys, starts])[:, is_obsolete], axis=1)

@@ -21,7 +21,7 @@ from fluvial.stream_apps.repair import pending
 from fluvial.stream_apps.repair.baselines import Baselines
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of
 from fluvial.stream_apps.repair.lookup_changes import FormerPositions, JobJoin
-from fluvial.stream_apps.repair.missed import partly_late
+from fluvial.stream_apps.repair.missed import partly_late, starts_session
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, find, hash_keys
 from fluvial.stream_apps.repair.reach import has_long_memory
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction, row_groups
@@ -390,5 +390,5 @@ def _missed_events(aggregated: Aggregated, partition_time: int) -> Table:
     events, inputs = np.concatenate([late, partly]), aggregated.inputs
     keys = hash_keys(aggregated.aggregation.key_columns(inputs.key[events]))
     entries = pending.new_entries(keys, inputs.time[events])
-    entries["may_start"][len(late) :] = 1
+    entries["may_start"][len(late) :] = starts_session(aggregated, partly)
     return entries

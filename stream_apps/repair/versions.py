@@ -10,7 +10,7 @@ from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.records import I64, Longs, Mask
-from fluvial.stream_apps.repair.ranges import combine, find, hash_keys
+from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find, hash_keys
 
 # The `upstream_index` of a record that only withdraws the earlier versions of its row.
 RETRACTION = -1
@@ -54,6 +54,9 @@ class Versions:
         # int64[4, n]: row, version, item and offset.
         self._parts = [np.zeros((4, 0), np.int64)]
         self._corrected_rows = self._newest_offsets = np.zeros(0, np.int64)
+        self._versions = np.zeros(0, np.int64)
+        # The offsets of each row's corrections, by the rank of their version.
+        self._offsets = KeyTimes(self._corrected_rows, self._versions)
 
     def add(self, batch: StageBatch) -> None:
         """Take note of the corrections among valid records."""
@@ -71,6 +74,14 @@ class Versions:
         is_repeated = np.append(False, (row[1:] == row[:-1]) & (item[1:] == item[:-1]))[: len(row)]
         is_newest = version == version[first][group]
         self._newest_offsets = np.sort(offset[is_newest & ~is_repeated & (item != RETRACTION)])
+        self._versions, ranks = np.unique(version, return_inverse=True)
+        self._offsets = KeyTimes(row, ranks, offset)
+
+    def superseded_at(self, batch: StageBatch) -> I64:
+        """Return for each copy the first offset with a newer version of its row; `ENDLESS` if there is none."""
+        versions = batch.events.longs(UPSTREAM_VERSION)
+        ranks = np.where(versions.valid, find(self._versions, versions.values), -1)
+        return self._offsets.least_after(self._row_codes(batch), ranks)
 
     def is_superseded(self, batch: StageBatch) -> Mask:
         """Return which events of a batch are not the newest version of their row."""

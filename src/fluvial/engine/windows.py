@@ -397,7 +397,7 @@ class Aggregation:
         if p.identity_ms and any(isinstance(batch.events.columns[name], Spans) for name in p.identity):
             identity += ("readable time",)
         if identity not in batch.shared:
-            batch.shared[identity] = self._identity(batch.events, time)
+            batch.shared[identity] = self.identities(batch.events, time)
         a, b = batch.shared[identity]
         if self.identified_from and len(batch) and batch.offset[0] < self.identified_from:
             a, b = (np.where(batch.offset < self.identified_from, NO_TIME, words) for words in (a, b))
@@ -437,7 +437,7 @@ class Aggregation:
             out[rows] = self._record_keys.ids([batch.record_key.take(rows)])
         return out
 
-    def _identity(self, events: EventColumns, time: I64) -> tuple[I64, I64]:
+    def identities(self, events: EventColumns, time: I64) -> tuple[I64, I64]:
         """Return two words per event, equal only for equal identities (strings: except for 128-bit hash collisions).
 
         (NO_TIME, NO_TIME) where no identity field has a value.
