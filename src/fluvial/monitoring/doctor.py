@@ -22,8 +22,8 @@ from fluvial.provision import Finding, SettingDifference
 from fluvial.provision.deployment import declared_migrations
 from fluvial.provision.tables import ensure_keyspace, missing_tables, table_spec, verify_table
 from fluvial.provision.topics import ensure_topics, topic_specs
-from fluvial.query import describe_table, known_keys
-from fluvial.query.tables import KNOWN_PARTITIONS
+from fluvial.query import describe_table, describe_tables, known_keys
+from fluvial.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
 from fluvial.settings import Settings
 from fluvial.transport.admin import RIGHTS_HINT, admin_client, missing_topic
 from fluvial.transport.deployment import APPLY_HINT
@@ -324,11 +324,26 @@ def _cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in present]
         found = [ensure_keyspace(session, settings.cassandra), *(verify_table(session, keyspace, s) for s in specs)]
         yield from _findings("tables", found)
+        yield from check_readability(session, settings, catalog)
         hidden = {place.strip() for place in settings.gateway.pseudonyms.split(",")}
         for p in present:
             if p.table.partition_key and f"{p.source}:{p.table.partition_key[0]}" in hidden:
                 keys = known_keys(session, describe_table(session, keyspace, p.table.name), KNOWN_PARTITIONS)
                 yield from check_pseudonyms((key[0] for key in keys), settings.gateway.pseudonym_keys)
+
+
+def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return the declared tables of which Cassandra refuses to read a sample. Blocking."""
+    from fluvial.monitoring.readability import find_read_failure  # loads numba
+    from fluvial.sinks.scans import table_lifetimes
+
+    lifetimes = table_lifetimes(catalog.pipelines, settings.sink)
+    for table in describe_tables(session, settings.cassandra.keyspace):
+        if table.name in lifetimes and (failure := find_read_failure(session, table, lifetimes[table.name])):
+            yield Advice(
+                "error", "tables", f"table {table.name} cannot be read: {failure}",
+                "queries, replays and rebuilds of it fail", TOMBSTONES_HINT,
+            )  # fmt: skip
 
 
 def _findings(area: str, findings: list[Finding]) -> Iterator[Advice]:

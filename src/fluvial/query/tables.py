@@ -11,6 +11,7 @@ from itertools import groupby, islice
 from typing import Any, Literal
 
 import pyarrow as pa
+from cassandra import ReadFailure
 from cassandra.metadata import protect_name
 
 from fluvial.arrow import UTC_MS
@@ -18,6 +19,7 @@ from fluvial.cassandra import DRIVER_ERRORS, prepare_cached
 from fluvial.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 
 KNOWN_PARTITIONS = 1_000
+TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/late-events-and-dead-letters.md#tombstones"
 # The assumed interval between the rows of a table of raw rows: one second.
 RAW_MS = 1_000
 RAW = "readings"
@@ -99,7 +101,9 @@ def no_answer(about: str, error: Exception) -> NoAnswerError:
     """Return the error for a query that Cassandra does not answer."""
     return NoAnswerError(
         f"Cassandra does not answer a query of {about}: {type(error).__name__}: {error}",
-        hint="`fluvial status` shows the nodes; a shorter range reads less",
+        hint=f"a shorter range reads less; {TOMBSTONES_HINT}"
+        if isinstance(error, ReadFailure)
+        else "`fluvial status` shows the nodes; a shorter range reads less",
     )
 
 

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
+from cassandra import ReadFailure
 from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 from confluent_kafka.admin import AdminClient
@@ -30,6 +31,7 @@ from fluvial.progress import ProgressStep, ReportProgress
 from fluvial.query import QueryError, QueryTable
 from fluvial.query.cells import RawPage, decoded, execute_raw
 from fluvial.query.reader import pages_ahead
+from fluvial.query.tables import TOMBSTONES_HINT
 from fluvial.records import I64, Column, Longs, Spans, take
 from fluvial.replay.merged_sessions import is_merged
 from fluvial.replay.recompute import ReplayCounts, ReplayedRows, WindowRange
@@ -105,9 +107,8 @@ def scan_rows(session: Any, table: QueryTable, span: WindowRange) -> Iterator[pa
         results = pages_ahead(lambda group: execute_raw(session, statement.bind((*group, *bounds))), groups, AHEAD)
         yield from _decoded_parts([(n, kinds[n]) for n in columns], (page for _, pages in results for page in pages))
     except DRIVER_ERRORS as e:
-        raise QueryError(
-            f"cannot read {table.name}: {type(e).__name__}: {e}", hint="check Cassandra with `fluvial status`"
-        ) from None
+        hint = TOMBSTONES_HINT if isinstance(e, ReadFailure) else "check Cassandra with `fluvial status`"
+        raise QueryError(f"cannot read {table.name}: {type(e).__name__}: {e}", hint=hint) from None
 
 
 def group_keys(keys: Iterable[Sequence[Any]], max_keys: int) -> Iterator[tuple[list[Any], ...]]:

@@ -1,0 +1,35 @@
+"""Find the tables that Cassandra refuses to read, although their schema is right."""
+
+from typing import Any
+
+from cassandra import ReadFailure
+from cassandra.metadata import protect_name
+
+from fluvial.query import QueryTable
+from fluvial.sinks.scans import PAGE_ROWS, Lifetime, TimeSlice, expired_range, read_around_expired
+
+# Reading all of a large table would take hours.
+SAMPLED_ROWS = 4 * PAGE_ROWS
+
+
+def find_read_failure(session: Any, table: QueryTable, lifetime: Lifetime | None) -> Exception | None:
+    """Return the error with which Cassandra aborts reading the first `SAMPLED_ROWS` of a table; None if it does not. Blocking.
+
+    Rows that have just expired are no fault, although they count as tombstones.
+
+    Raises:
+        DRIVER_ERRORS: Cassandra does not answer.
+    """
+    source = f"{protect_name(table.keyspace)}.{protect_name(table.name)}"
+    limit = f"LIMIT {SAMPLED_ROWS}"
+
+    def count_rows(times: TimeSlice) -> int:
+        cql = f"SELECT {protect_name(table.time)} FROM {source} {times.filter(table, limit) or limit}"  # noqa: S608 (quoted)
+        return sum(1 for _ in session.execute(cql))
+
+    try:
+        read_around_expired(count_rows, expired_range(session, table, lifetime))
+    except ReadFailure as error:
+        failure: Exception = error
+        return failure
+    return None

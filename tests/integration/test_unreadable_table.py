@@ -1,0 +1,57 @@
+"""Commands name a table with too many tombstones, and the documented remedies make it readable."""
+
+import json
+import time
+from pathlib import Path
+
+import pytest
+
+from fluvial.cassandra import connected
+from fluvial.settings import Settings
+from support.commands import Commands, environment
+from support.deployment import configured, separate_deployment
+from support.waiting import until
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+DECLARATION = """
+from fluvial import Declaration, Pipeline, Session, Table
+
+DECLARATION = Declaration(Pipeline("iot.readings", key="sensor_id", window=Session(600_000), table=Table("visits", "sensor_id")))
+"""
+START_MS = 1_772_409_600_000
+QUERY = ("query", "visits", "m", "--from", "2026-03-02", "--to", "2026-03-03")
+
+
+def test_doctor_finds_it_and_both_remedies_work(cluster_settings: Settings, tmp_path: Path) -> None:
+    (tmp_path / "visits.py").write_text(DECLARATION)
+    event = {"sensor_id": "m", "site": "x", "metric": "m", "value": 1.0, "event_time": START_MS}
+    (tmp_path / "events.ndjson").write_text(json.dumps(event) + "\n")
+    with separate_deployment(cluster_settings, "unreadable") as separate:
+        worker = {"declarations": str(tmp_path / "visits.py"), "shipped": False}
+        settings = configured(separate, kafka={"partitions": 1}, worker=worker)
+        commands = Commands(environment(settings), tmp_path)
+        commands.run("init", "--quiet")
+        commands.run("import", "iot.readings", "events.ndjson", "--complete")
+        commands.run("run", "--until-caught-up")
+        rows = commands.run(*QUERY).out
+        with connected(settings.cassandra, "write", keyspace=settings.cassandra.keyspace) as session:
+            delete = session.prepare(
+                "DELETE FROM visits USING TIMESTAMP 1 WHERE sensor_id = 'm' AND day = '2026-03-02' AND window_start IN ?"
+            )
+            for first in range(START_MS + 1, START_MS + 101_000, 1_000):
+                session.execute(delete, [list(range(first, first + 1_000))])
+            deleted_at = time.time()
+
+            assert "table visits cannot be read" in commands.run("doctor", code=1).out
+            assert "#tombstones" in commands.run(*QUERY, code=1).err
+
+            until(lambda: time.time() > deleted_at + 1, 10)  # Cassandra dates tombstones in seconds
+            session.execute("ALTER TABLE visits WITH gc_grace_seconds = 0", timeout=60)
+            assert commands.run(*QUERY).out == rows
+
+            session.execute("ALTER TABLE visits WITH gc_grace_seconds = 864000", timeout=60)
+            session.execute("TRUNCATE visits", timeout=60)
+            commands.run("apply", "--rebuild", "visits", "--yes")
+            assert [tuple(row) for row in session.execute("SELECT count, final FROM visits")] == [(1, True)]
+            assert "cannot be read" not in commands.run("doctor").out
