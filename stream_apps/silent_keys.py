@@ -13,6 +13,7 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.plans import TopicPlan
 from fluvial.engine.layout import FOREVER, NO_TIME
 from fluvial.engine.windows import Aggregation
+from fluvial.records import I64, Mask
 from fluvial.stream_apps.alert_corrections.messages import has_row_rules
 from fluvial.stream_apps.operators.protocol import Follower
 from fluvial.transport.publisher import ProducerRecord
@@ -50,15 +51,39 @@ def closing_ticks(
         is_watched[key_ids[is_silent]] |= reader.watches(key_ids[is_silent])
     if not is_watched.any():
         return []
+    window_keys, _ = aggregation.open_ends()
+    return _ticks_within(aggregation, is_watched[window_keys], key_ids, keys["time"] + silent_ms - silence_ms)
+
+
+def overtaken_ticks(aggregation: Aggregation, earlier_times: I64) -> list[ProducerRecord]:
+    """Return ticks for the windows that the partition's time had already passed when their key was last seen.
+
+    A rollup does not wait for such a window, so its final row lacks these events until the window closes. For example, a meter
+    uploads readings up to 11:30 of yesterday, and fails. ``earlier_times`` has the time of each key, by id, a while ago: a key
+    whose time has advanced since is still uploading, and closes its windows itself.
+    """
+    keys = aggregation.windows.keys
+    is_paused = np.zeros(len(keys), np.bool_)
+    is_paused[: len(earlier_times)] = keys["time"][: len(earlier_times)] == earlier_times
+    window_keys, ends = aggregation.open_ends()
+    is_due = is_paused[window_keys] & (ends + aggregation.pipeline.lateness_ms <= keys["seen"][window_keys])
+    if not is_due.any():
+        return []
+    uploading = np.flatnonzero(~is_paused & (keys["windows"] >= 0))
+    return _ticks_within(aggregation, is_due, uploading, keys["time"][uploading])
+
+
+def _ticks_within(aggregation: Aggregation, is_wanted: Mask, key_ids: I64, key_limits: I64) -> list[ProducerRecord]:
+    """Return ticks that close some of the `Aggregation.open_ends`, but advance none of the given keys beyond its limit."""
     record_key_ids = aggregation.record_key_ids()
     # The tick reaches all keys of a record key, so it must not overtake the one that is furthest behind.
     # The last place is that of keys without a record key, to which no tick applies.
     limits = np.full(record_key_ids.max() + 2, FOREVER)
-    np.minimum.at(limits, record_key_ids[key_ids], keys["time"] + silent_ms - silence_ms)
+    np.minimum.at(limits, record_key_ids[key_ids], key_limits)
     limits[-1] = NO_TIME
     window_keys, ends = aggregation.open_ends()
     closing_ms, owners = ends + aggregation.pipeline.lateness_ms, record_key_ids[window_keys]
-    is_due = is_watched[window_keys] & (closing_ms <= limits[owners])
+    is_due = is_wanted & (closing_ms <= limits[owners])
     instants = np.full(len(limits), NO_TIME)
     np.maximum.at(instants, owners[is_due], closing_ms[is_due])
     ticked = np.flatnonzero(instants > NO_TIME)

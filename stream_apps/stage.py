@@ -13,7 +13,7 @@ from fluvial.engine.layout import EVENT, FOREVER, NO_TIME
 from fluvial.engine.snapshots import SnapshotBuffer
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.errors import CheckpointError
-from fluvial.records import EventColumns, RecordColumns, RowError, before_offset
+from fluvial.records import I64, EventColumns, RecordColumns, RowError, before_offset
 from fluvial.stream_apps.joins.inputs import JoinInput
 from fluvial.stream_apps.joins.operator import JoinOperator
 from fluvial.stream_apps.joins.pending import JoinRepairs
@@ -27,7 +27,7 @@ from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, co
 from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of
 from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.repair.state import RepairState
-from fluvial.stream_apps.silent_keys import closing_ticks, is_closed_by_ticks
+from fluvial.stream_apps.silent_keys import closing_ticks, is_closed_by_ticks, overtaken_ticks
 from fluvial.stream_apps.validation import Rejection, take_batch, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, Deployment
@@ -106,6 +106,8 @@ class PartitionStage:
         # How many offsets followed the last batch when it was fetched, and the timestamp of its last record.
         self.unread_offsets = 0
         self._newest_record_ms: int | None = None
+        # By pipeline, the time of each key at the last call of `overtaken_ticks`.
+        self._key_times: dict[str, I64] = {}
         self._partitioning = partitioning
         self.placement = Placement()
         self.branches = [
@@ -265,6 +267,28 @@ class PartitionStage:
                 windows.aggregation, branch.followers, newest_record_ms=self._newest_record_ms, silence_ms=silence_ms
             )
         ]
+
+    def overtaken_ticks(self) -> list[ProducerRecord]:
+        """Return ticks for the windows that rollups have not waited for, if their keys have paused since the last call (R50)."""
+        ticks: list[ProducerRecord] = []
+        for name, aggregation in self._rolled_up_by_key_time():
+            if name in self._key_times:
+                ticks += overtaken_ticks(aggregation, self._key_times[name])
+            self._key_times[name] = aggregation.windows.keys["time"].copy()
+        return ticks
+
+    def last_ticks(self) -> list[ProducerRecord]:
+        """Return `overtaken_ticks` for the end of a bounded run, when all keys have paused."""
+        return [
+            tick
+            for _, aggregation in self._rolled_up_by_key_time()
+            for tick in overtaken_ticks(aggregation, aggregation.windows.keys["time"])
+        ]
+
+    def _rolled_up_by_key_time(self) -> Iterator[tuple[str, Aggregation]]:
+        for _, windows in self._live_windows():
+            if windows.name in self.plan.forwards and is_closed_by_ticks(self.plan, windows.aggregation.pipeline):
+                yield windows.name, windows.aggregation
 
     @property
     def awaits_identity(self) -> bool:

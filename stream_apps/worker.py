@@ -52,7 +52,7 @@ from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
-from fluvial.transport.publisher import LINGER_MS, Delivery, Publisher, traceparents
+from fluvial.transport.publisher import LINGER_MS, Delivery, ProducerRecord, Publisher, traceparents
 from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
@@ -247,6 +247,13 @@ class Worker:
         if self._repairs is not None:
             await self._repairs.repair_all()
 
+    async def close_overtaken_windows(self) -> bool:
+        """Publish ticks for the windows that rollups lack at the end of a bounded run (R50); return whether Kafka has got any."""
+        has_published = False
+        for state in list(self._states.values()) if self._settings.silence_seconds else ():
+            has_published |= await self._publish_ticks(state, state.stage.last_ticks)
+        return has_published
+
     async def publish_open_rows(self) -> None:
         """Publish an early row of every open window, at the end of a bounded run."""
         for state in list(self._states.values()):
@@ -402,20 +409,27 @@ class Worker:
                 await asyncio.wait([start_task(closing, state.working)])
 
     async def _publish_closing_ticks(self, state: PartitionState) -> None:
-        topic, silence_ms = state.stage.plan.topic, int(self._settings.silence_seconds * 1000)
+        stage = state.stage
+        silence_ms = int(self._settings.silence_seconds * 1000)
+        await self._publish_ticks(state, lambda: stage.closing_ticks(silence_ms) + stage.overtaken_ticks())
+
+    async def _publish_ticks(self, state: PartitionState, find_ticks: Callable[[], list[ProducerRecord]]) -> bool:
+        """Return whether there were ticks, and Kafka has acknowledged them."""
         async with state.lock:
-            ticks = [] if state.broken else await self._in_thread(state.stage.closing_ticks, silence_ms)
+            ticks = [] if state.broken else await self._in_thread(find_ticks)
         if not ticks:
-            return
+            return False
         try:
             # Not with the results: without ticks, windows only close later.
             publisher = await self._ensure_checkpoint_publisher()
             async with asyncio.timeout(TICK_TIMEOUT_SECONDS):
-                await (await publisher.publish_records(topic, ticks))
+                await (await publisher.publish_records(state.stage.plan.topic, ticks))
         except (PublishError, TimeoutError) as e:
             self._ticks_not_before = self._clients.clock() + TICK_RETRY_SECONDS
             reason = e.message if isinstance(e, PublishError) else "no answer"
             log.warning("windows of silent keys stay open, since their ticks failed: %s; %s", reason, RIGHTS_HINT)
+            return False
+        return True
 
     async def _stop_on_error(self, work: Callable[[], Awaitable[None]]) -> None:
         try:

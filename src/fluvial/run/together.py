@@ -150,6 +150,8 @@ async def _caught_up(
             report,
             worker.finish,
         )
+        if await worker.close_overtaken_windows():
+            continue
         if pending := sum(repairs.pending for stage in worker.stages.values() for repairs in stage.repairs.values()):
             report(ProgressStep("worker", f"repairing the rows of {pending:,} late events"))
         await worker.repair_all()

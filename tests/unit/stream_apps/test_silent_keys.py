@@ -14,6 +14,7 @@ from support.stages import Stages, fetch, tick
 TOPIC = "iot.readings"
 START = 1_767_225_600_000
 HOT = AlertRule("hot", "sensor_minute", Threshold(above=90.0), "max")
+TOTAL = Pipeline(SENSOR_HOUR, key=(), window=Tumbling(HOUR_MS), aggregates={"n": Sum("count")}, table="total")
 
 
 class Live:
@@ -40,7 +41,7 @@ class Live:
         while self.now < second:
             self.now = min(self.now + (10 if second - self.now <= 600 else 600), second)
             self.append([tick(START + 1000 * self.now)])
-            if ticks := self.stage.closing_ticks(MINUTE_MS):
+            if ticks := self.stage.closing_ticks(MINUTE_MS) + self.stage.overtaken_ticks():
                 self.ticks += [(self.now, one.key, (int(one.headers[0][1]) - START) // 1000) for one in ticks]
                 self.append([PlainRecord(0, 0, one.key, None, one.headers) for one in ticks])
 
@@ -156,13 +157,43 @@ def test_no_ticks_if_they_could_make_a_pipeline_drop_events():
 
 
 def test_silent_device_holds_a_rollup_back_for_minutes_only():
-    total = Pipeline(SENSOR_HOUR, key=(), window=Tumbling(HOUR_MS), aggregates={"n": Sum("count")}, table="total")
-    live = Live(pipelines=(total,))
+    live = Live(pipelines=(TOTAL,))
     live.send(0)
 
     live.wait_until(3_800)
 
     assert live.ticks == [(3_720, b"s", 3_660)]
+
+
+def test_window_that_a_rollup_has_passed_is_closed_when_its_upload_pauses():
+    live = Live(pipelines=(TOTAL,))
+    live.send(0, metric="current")
+    for second in range(-7_200, -6_900, 100):
+        live.send(second)
+        live.wait_until(live.now + 10)
+
+    live.wait_until(200)
+
+    assert live.ticks == [(40, b"s", -3_540)]
+
+
+def test_paused_upload_waits_for_another_metric_that_is_further_behind():
+    live = Live(pipelines=(TOTAL,))
+    live.send(-7_200)
+    for second in range(-86_400, -86_000, 100):
+        live.send(second, metric="history")
+        live.wait_until(live.now + 10)
+
+    assert live.ticks == []
+
+
+def test_bounded_run_leaves_the_windows_open_that_a_rollup_waits_for():
+    live = Live(pipelines=(TOTAL,))
+    live.send(0, sensor="awaited")
+    live.send(9_000 - 86_400, sensor="overtaken")
+    live.append([tick(START + 5 * HOUR_MS)])
+
+    assert [one.key for one in live.stage.last_ticks()] == [b"overtaken"]
 
 
 def test_session_of_a_silent_key_is_closed():
