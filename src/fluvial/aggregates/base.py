@@ -247,7 +247,7 @@ class OrderedAggregate(Aggregate):
 
     Attributes:
         series_fields: the fields in the pipeline's key or in filters that never interrupt a series of readings. The planner
-            refuses or warns about others, such as a tariff. It changes no result.
+            warns about others, such as a tariff. It changes no result.
     """
 
     series_fields: str | tuple[str, ...] = dataclasses.field(

@@ -18,7 +18,6 @@ from fluvial.declare.functions import EventFunction
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.row_schemas import RecordSchema, field_kind, field_type, selected_schema
 from fluvial.declare.topics import READINGS, Topic
-from fluvial.errors import PipelineError
 
 _GUIDE = "docs/aggregates.md#tariffs-and-shifts"
 _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}
@@ -27,8 +26,7 @@ _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}
 def check_series(pipeline: Pipeline, event_schema: RecordSchema, source: Topic | Pipeline | None) -> Iterator[str]:
     """Yield a warning for each field that may cut a series into parts. ``source`` is None for a declared `Rekey`.
 
-    Raises:
-        PipelineError: a field that is meant to change does so: the event's time, or a field of a lookup.
+    None is refused: only the data show whether it does, and a declaration such as a fixed meter with its building is right.
     """
     changing = {name: f"comes from lookup {lookup.name}" for lookup in pipeline.join for name in lookup.fields}
     times = (pipeline.event_time, "window_end") if isinstance(source, Pipeline) else (pipeline.event_time,)
@@ -53,11 +51,8 @@ def check_series(pipeline: Pipeline, event_schema: RecordSchema, source: Topic |
         for field in sorted(_find_origins(pipeline, schema, selecting, stated) - harmless):
             problem = f"{what} gets its readings by {field}"
             effect = f"Where that changes within one series, {type(aggregate).__name__} {_describe_effect(aggregate)}"
-            # For a count, it can be right that the other periods are 0.
-            if field in changing and not isinstance(aggregate, Surprise):
-                raise PipelineError(
-                    f"{problem}, which {changing[field]}. {effect}", hint=_describe_remedy(aggregate, field)
-                )
+            if field in changing:
+                problem += f", which {changing[field]}"
             yield f"{problem}. {effect}. To correct that, {_describe_remedy(aggregate, field)}"
 
 

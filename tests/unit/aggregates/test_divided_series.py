@@ -1,4 +1,4 @@
-"""Keys and filters that cut a series of readings into parts are refused, and the recommended forms are right."""
+"""Keys and filters that cut a series of readings into parts get a warning, and the recommended forms are right."""
 
 import re
 import runpy
@@ -24,7 +24,7 @@ from fluvial import (
 from fluvial.declare.descriptions import describe_pipeline
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.declare.graph import Catalog
-from fluvial.errors import FluvialError, PipelineError
+from fluvial.errors import FluvialError
 from support.aggregates import Rises
 from support.lookups import READINGS, declare
 
@@ -62,11 +62,11 @@ def plan(aggregate: Any, **changes: Any) -> Catalog:
         (lambda events: events.get("shift", 0) == 1, {"computed": SHIFT}, "event_time"),
     ],
 )
-def test_selection_by_a_lookup_or_by_time_is_refused(kind: Any, where: Any, changes: Any, field: str) -> None:
-    with pytest.raises(PipelineError, match=f"used gets its readings by {field}") as refusal:
-        plan(kind("value", where=where), **changes)
+def test_selection_by_a_lookup_or_by_time_gets_a_warning(kind: Any, where: Any, changes: Any, field: str) -> None:
+    [warning] = plan(kind("value", where=where), **changes).notices
 
-    assert "#tariffs-and-shifts" in refusal.value.hint
+    assert f"used gets its readings by {field}" in warning
+    assert "#tariffs-and-shifts" in warning
     assert plan(kind("value", where=where, series_fields=field), **changes).notices == ()
 
 
