@@ -96,7 +96,7 @@ def _opened(schema: pa.Schema, fmt: Format, out: BinaryIO) -> Iterator[Callable[
             with pyarrow.csv.CSVWriter(out, _flat(schema.empty_table()).schema) as csv:
                 yield lambda table: csv.write_table(_flat(table))
         case "spreadsheet":
-            with pyarrow.csv.CSVWriter(out, _flat(schema.empty_table()).schema) as csv:
+            with pyarrow.csv.CSVWriter(out, _escape_all_formulas(_flat(schema.empty_table())).schema) as csv:
                 yield lambda table: csv.write_table(_escape_all_formulas(_flat(table)))
         case "parquet":
             import pyarrow.parquet as pq
@@ -158,6 +158,11 @@ def escape_formulas(column: Any) -> Any:
     return pc.if_else(pc.match_substring_regex(column, _NUMBER), column, safe)
 
 
+def escape_names(names: Sequence[str]) -> list[str]:
+    """Return the names of columns for a spreadsheet. A PIVOT makes them from data."""
+    return list(escape_formulas(pa.array(names, pa.string())).to_pylist())
+
+
 def _text(value: Any) -> str:
     match value:
         case None:
@@ -205,7 +210,7 @@ def _flat(table: pa.Table) -> pa.Table:
 
 
 def _escape_all_formulas(flat: pa.Table) -> pa.Table:
-    return pa.Table.from_arrays([escape_formulas(c) for c in flat.columns], names=flat.column_names)
+    return pa.Table.from_arrays([escape_formulas(c) for c in flat.columns], names=escape_names(flat.column_names))
 
 
 def _finite(value: Any) -> Any:

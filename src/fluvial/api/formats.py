@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.ipc
 
 from fluvial.api.problems import ApiError
-from fluvial.tabular import escape_formulas, time_texts
+from fluvial.tabular import escape_formulas, escape_names, time_texts
 
 Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
 MEDIA_TYPES: Mapping[Format, str] = {
@@ -219,7 +219,8 @@ def encode_stream(batches: Iterator[pa.RecordBatch], schema: pa.Schema, form: Fo
         case "csv":
             return csv(batches, schema)
         case "spreadsheet":
-            return csv(batches, schema, spreadsheet_cells)
+            escaped = pa.schema(zip(escape_names(schema.names), schema.types, strict=True))
+            return csv(batches, escaped, spreadsheet_cells)
         case "arrow":
             return arrow(batches, schema)
         case _:

@@ -179,3 +179,15 @@ def test_the_prompt_continues_after_an_error(commands, monkeypatch):
     printed = commands.run("sql")
     assert printed.out.endswith("sql> sql> sql> ...>  n\n42\nsql> ")
     assert 'Referenced column "nothing"' in printed.err
+
+
+FORMULA_AS_NAME = 'SELECT 1 AS "=1+1", 2 AS "a,b"'
+ESCAPED_NAME = '"\'=1+1","a,b"\n1,2\n'
+
+
+async def test_the_route_escapes_the_header_of_a_spreadsheet(post):
+    assert (await post(FORMULA_AS_NAME, format="spreadsheet")).text == ESCAPED_NAME
+
+
+def test_the_command_escapes_the_header_of_a_spreadsheet(commands):
+    assert commands.run("sql", FORMULA_AS_NAME, "--format", "spreadsheet").out == ESCAPED_NAME
