@@ -45,6 +45,7 @@ _BY_SUFFIX: "dict[str, Format]" = {
     ".csv": "csv", ".json": "json", ".jsonl": "json", ".ndjson": "json", ".parquet": "parquet", ".arrow": "arrow",
     ".arrows": "arrow",
 }  # fmt: skip
+_WORKBOOKS = frozenset({".xlsx", ".xlsm", ".xlsb", ".xls", ".ods"})
 ROWS_OF_TEXT = 16
 MAX_SERIES = 50
 SERIES = 1_000
@@ -175,7 +176,7 @@ def format_of(output: Path | None) -> Format:
 
 
 def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
-    """Check that no binary format goes to a terminal.
+    """Check that no binary format goes to a terminal, and that no file gets the name of a workbook.
 
     Raises:
         QueryError: it would.
@@ -183,6 +184,11 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
     from fluvial.query import QueryError
     from fluvial.tabular import BINARY
 
+    if output is not None and output.suffix.lower() in _WORKBOOKS:
+        raise QueryError(
+            f"{output}: fluvial does not write {output.suffix} files",
+            hint=f"spreadsheets open the file of --format spreadsheet --output {output.with_suffix('.csv')}",
+        )
     if fmt in BINARY and output is None and terminal:
         raise QueryError(f"{fmt} is binary", hint=f"write it to a file with --output, or pipe it: … --format {fmt} | …")
 

@@ -191,3 +191,9 @@ async def test_the_route_escapes_the_header_of_a_spreadsheet(post):
 
 def test_the_command_escapes_the_header_of_a_spreadsheet(commands):
     assert commands.run("sql", FORMULA_AS_NAME, "--format", "spreadsheet").out == ESCAPED_NAME
+
+
+@pytest.mark.parametrize("options", [("-o", "x.xlsx"), ("-o", "x.ODS", "--format", "spreadsheet")])
+def test_no_text_is_written_under_the_name_of_a_workbook(commands, options):
+    assert "--format spreadsheet --output x.csv" in commands.run("sql", "SELECT 1", *options, code=1).err
+    assert list(commands.folder.iterdir()) == []
