@@ -107,6 +107,14 @@ def all_of(conditions: Iterable[Condition]) -> Condition:
     return combined
 
 
+def widen(condition: Condition, slack_ms: int) -> Condition:
+    """Return a condition whose time ranges are longer at both ends."""
+    return tuple(
+        Alternative(each.tests, max(each.begin - slack_ms, MIN_MS), min(each.end + slack_ms, MAX_MS))
+        for each in condition
+    )
+
+
 def time_hull(condition: Condition) -> tuple[int, int]:
     """Return the range that contains the times of all alternatives; it is empty if there are none."""
     return min((a.begin for a in condition), default=0), max((a.end for a in condition), default=0)

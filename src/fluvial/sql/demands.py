@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.sql.conditions import ALWAYS, Alternative, Condition, KeyTest, all_of, any_of, time_between
+from fluvial.sql.conditions import ALWAYS, Alternative, Condition, KeyTest, all_of, any_of, time_between, widen
 from fluvial.sql.statements import TABLE_FUNCTIONS, Node, located_error, refused_function
 
 # What SHOW TABLES, DESCRIBE and information_schema read.
@@ -124,7 +124,8 @@ class _Translator:
             case "CONJUNCTION_OR":
                 return any_of(map(self.table_filter, node["child_filters"]))
             case "OPTIONAL_FILTER" if node.get("child_filter"):
-                return self.table_filter(node["child_filter"])
+                # Only a hint: DuckDB derives it from a local date as if each day had 24 hours.
+                return widen(self.table_filter(node["child_filter"]), _LOCAL_SLACK_MS)
             case "EXPRESSION_FILTER":
                 return self.expression(node["expr"])
         return ALWAYS
