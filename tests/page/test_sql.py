@@ -23,7 +23,7 @@ def test_times_and_numbers_are_lines_per_text(opened: OpenedPage) -> None:
     expect(page.locator(".panels .title")).to_have_text(["time", "time (4)"])
     expect(page.locator(".readout tbody th")).to_have_text(["a5 rows", f"{MARKUP}5 rows"])
     expect(page.locator(".result tbody tr").nth(1).locator("td")).to_have_text([MARKUP, "2026-03-01 12:59", "0.5", "2"])
-    assert opened.api.statements == [{"sql": "SELECT '&' -- 100%", "zone": "UTC"}]
+    assert opened.api.statements == [{"sql": "SELECT '&' -- 100%"}]
     assert (page.locator("img").count(), low_contrast_texts(page)) == (0, [])
     page.set_viewport_size({"width": 390, "height": 844})
     page.reload()
@@ -63,3 +63,16 @@ def test_refused_statement_can_be_allowed_to_read_more(opened: OpenedPage) -> No
     page.get_by_role("button", name="Read up to 5,000,000 rows").click()
     expect(page.locator(".result td")).to_have_text("1")
     assert opened.api.statements[-1]["max_read"] == 5_000_000
+
+
+def test_a_result_is_shown_in_its_own_zone_until_one_is_chosen(opened: OpenedPage) -> None:
+    columns = [{"name": "window_start", "type": "timestamp"}]
+    rows = [["2026-03-29T00:00:00+01:00"]]
+    opened.api.result = {"columns": columns, "rows": rows, "truncated": False, "zone": "Europe/Berlin"}
+    page = opened.go("/?view=sql&sql=FROM+meter_day")
+
+    expect(page.locator(".result td")).to_have_text("2026-03-29 00:00")
+    expect(page.locator(".taken")).to_contain_text("times in Europe/Berlin")
+    page.get_by_label("Time zone").select_option("UTC")
+    expect(page.locator(".result td")).to_have_text("2026-03-28 23:00")
+    assert [statement.get("zone") for statement in opened.api.statements] == [None, "UTC"]

@@ -14,7 +14,7 @@ import * as fleet from "./views/fleet.js";
 import * as pipeline from "./views/pipeline.js";
 import * as sql from "./views/sql.js";
 import * as tables from "./views/tables.js";
-import { startZoneChoice } from "./zone-choice.js";
+import { followZone, startZoneChoice } from "./zone-choice.js";
 
 /** A view has `title`, `isOffered(declaration)`, and `mount(root)`, which returns `{update(params), unmount()}`. */
 const VIEWS = { tables, fleet, sql, pipeline, alerts };
@@ -33,6 +33,7 @@ function show({ view, params }) {
   }
   current?.mounted.unmount();
   replace(root);
+  followZone();
   const module = Object.hasOwn(VIEWS, view) ? VIEWS[view] : null;
   root.className = `view-${module ? view : "unknown"}`;
   entitle(module?.title ?? "Unknown view");

@@ -12,6 +12,7 @@ import { changed, go, link } from "../router.js";
 import { empty, failed, loading } from "../states.js";
 import { tables } from "../tables.js";
 import { duration, zone } from "../time.js";
+import { chosenZone, followZone } from "../zone-choice.js";
 import { barsOf, timeSeriesOf } from "./sql-chart.js";
 
 export const title = "SQL";
@@ -39,7 +40,7 @@ class SqlView {
     };
     this.editor = h("textarea", { name: "sql", rows: 6, "aria-label": "Statement", placeholder: "SELECT …", spellcheck: "false", autocapitalize: "off", autocomplete: "off", onkeydown: (event) => event.key === "Enter" && (event.ctrlKey || event.metaKey) && submit(event) });
     this.stop = h("button", { type: "button", hidden: true, onclick: () => this.cancel() }, "Cancel");
-    const form = h("form", { class: "editor", onsubmit: submit }, this.editor, h("div", { class: "toolbar" }, h("button", { type: "submit", class: "primary" }, "Run"), this.stop, h("span", { class: "hint" }, `Ctrl+Enter · DuckDB's dialect, read-only · times in ${zone()}`)));
+    const form = h("form", { class: "editor", onsubmit: submit }, this.editor, h("div", { class: "toolbar" }, h("button", { type: "submit", class: "primary" }, "Run"), this.stop, h("span", { class: "hint" }, "Ctrl+Enter · DuckDB's dialect, read-only")));
     this.schema = h("div", { class: "side schema" });
     this.body = h("div", { class: "viewbody" });
     replace(root, h("div", { class: "split" }, drawer("Tables and columns", this.schema), h("div", { class: "pane" }, h("header", { class: "viewhead" }, h("div", { class: "titleline" }, h("h1", {}, title)), form), this.body)));
@@ -86,7 +87,7 @@ class SqlView {
     this.cancel();
     this.asking = new AbortController();
     const { signal } = this.asking;
-    const request = { sql, zone: zone(), max_read: maxRead };
+    const request = { sql, zone: chosenZone(), max_read: maxRead };
     const began = performance.now();
     this.stop.hidden = false;
     replace(this.body, loading("Running"));
@@ -104,6 +105,7 @@ class SqlView {
 
   show(result, request, milliseconds) {
     const { columns, rows, truncated } = result;
+    followZone(result.zone);
     const lines = timeSeriesOf(result);
     const problem = h("div");
     const files = FORMATS.map(([format, name, ending]) => download("/v1/sql", name, `result.${ending}`, problem, { ...request, format }));
@@ -112,6 +114,7 @@ class SqlView {
       rows.length > SHOWN_ROWS ? `the table shows ${integer(SHOWN_ROWS)}` : null,
       lines?.omitted ? `the chart omits ${plural(lines.omitted, "series", "series")}` : null,
       truncated ? "downloads have all rows" : null,
+      `times in ${zone()}`,
     ];
     const table = dataTable("result", "Result", columns.map(({ name, type }) => columnHead(name, type)), rows.slice(0, SHOWN_ROWS).map((row) => h("tr", {}, row.map((value, i) => cell(value, columns[i].type)))));
     const footer = h("footer", { class: "taken" }, h("span", { class: "label" }, facts.filter(Boolean).join("; ")), h("span", { class: "group" }, h("span", { class: "label" }, "Download"), files), problem);

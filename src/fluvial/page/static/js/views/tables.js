@@ -17,6 +17,7 @@ import { load, rowCount, unitsOf } from "../series-data.js";
 import { empty, failed, waiting } from "../states.js";
 import { hasHistory, tableNamed, tables } from "../tables.js";
 import { HOUR, duration, instant, rfc3339, zone } from "../time.js";
+import { followZone } from "../zone-choice.js";
 import { highlightItem } from "./ranking.js";
 import { chosenColumns, columnChoices, resolutionChoice, splitChoice, splitPosition, tableChoice, tableLink } from "./table-choices.js";
 import { followRows } from "./table-live.js";
@@ -104,6 +105,7 @@ class TableView {
   }
 
   useTable(table) {
+    followZone(table.zone);
     this.table = table;
     this.data = null;
     this.picker?.close();
