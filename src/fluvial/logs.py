@@ -41,6 +41,7 @@ LIBRARIES = (
     "grpc",
     "opentelemetry",
     "websockets",
+    "mysql_mimic",
     "py.warnings",
 )
 REPEAT_SECONDS = 30.0

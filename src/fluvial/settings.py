@@ -504,7 +504,8 @@ class ApiSettings(_Section):
     )
     heartbeat_seconds: float = Field(10.0, gt=0, description="interval of heartbeats on /v1/live")
     access_log: bool = Field(
-        False, description="log every HTTP request: client, name of the API key, method, path, status, size, duration"
+        False,
+        description="log every HTTP request, MySQL login and statement: client, name of the API key, method, status, duration",
     )
     drain_seconds: float = Field(10.0, gt=0, description="how long open responses may take to complete after SIGTERM")
 
@@ -515,10 +516,18 @@ class SqlSettings(_Section):
     max_read: int = Field(
         10_000_000, ge=1, description="a statement that would read more rows is refused, unless its caller allows it"
     )
+    max_read_ceiling: int | None = Field(
+        None, ge=1, description="the greatest max_read that clients of the API can allow themselves; unset: any"
+    )
     timeout_seconds: float = Field(120.0, gt=0, description="time limit of a statement")
-    memory_mb: int = Field(1_024, ge=64, description="memory limit of a statement")
+    wait_seconds: float = Field(30.0, gt=0, description="how long a statement may wait for its turn in the API")
+    memory_mb: int = Field(
+        1_024, ge=64, description="memory limit of a statement; all unsent results of the API may take twice as much"
+    )
     concurrency: int = Field(
-        4, ge=1, description="number of statements that the API runs at the same time, each in a process; others wait"
+        4,
+        ge=1,
+        description="number of statements that the API runs at the same time, each in a process; one API key gets all but one",
     )
     events_archive: str | None = Field(
         None, description="directory or URL of `fluvial archive --decoded`; its topics become the tables events_…"

@@ -153,13 +153,33 @@ class AccessControl:
         Raises:
             ApiError: the API key is missing, invalid or without read access, or there are too many requests.
         """
-        grant = self._grant(header)
+        access = self.identify(header)
+        self.count_request(access.grant)
+        return access
+
+    def identify(self, header: str | None) -> ReadAccess:
+        """Return what the caller may read, without counting a request.
+
+        Raises:
+            ApiError: the API key is missing, invalid or without read access.
+        """
+        return ReadAccess(self._grant(header), self._by_id, lambda: self._look_up(header))
+
+    def key_name(self, access: ReadAccess) -> str | None:
+        """Return the name by which a caller has a share of the server; None if callers cannot be told apart."""
+        return None if self.open else access.grant.name
+
+    def count_request(self, grant: Grant) -> None:
+        """Count a request against the rate of its API key.
+
+        Raises:
+            ApiError: there are too many requests.
+        """
         wait = self._rates.wait_seconds(grant, 1)
         if wait:
             raise ApiError(
                 "too-fast", f"{grant.name} exceeds its rate limit", retry_after_seconds=wait, hint="retry later"
             )
-        return ReadAccess(grant, self._by_id, lambda: self._look_up(header))
 
     def _look_up(self, header: str | None) -> Grant | None:
         if self._authenticate is None:

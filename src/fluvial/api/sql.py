@@ -2,7 +2,8 @@
 
 import asyncio
 import gzip
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Iterator
+from contextlib import ExitStack
 from typing import Annotated, Any, Literal, TypeVar
 
 import pyarrow as pa
@@ -21,6 +22,7 @@ from fluvial.api.openapi import PROBLEMS
 from fluvial.api.parameters import ZONE, NoParameters, Parameters
 from fluvial.api.problems import ApiError
 from fluvial.api.queries import GZIP_LEVEL, MIN_GZIP_BYTES, ChunkReader, StreamedResponse, gzip_chunks
+from fluvial.api.result_budget import PART_BYTES, SMALL_BYTES, split_result
 from fluvial.sql import Options
 from fluvial.sql.statements import MAX_LENGTH
 
@@ -91,14 +93,17 @@ async def sql(
     if api.sql is None:
         raise ApiError("unavailable", "this API has no SQL", hint="use /v1/query")
     types: Literal["exact", "plain"] = "exact" if form == "arrow" else "plain"
-    options = Options(body.zone, body.max_read, '"max_read": {}', access.permissions, types)
+    options = Options(body.zone, body.max_read, '"max_read": {}', access.permissions, types, zone_option='"zone": "{}"')
     is_packed = formats.accepts_gzip(request.headers.get("accept-encoding"))
     headers = {"Cache-Control": "no-store", "Vary": "Accept, Accept-Encoding"}
     check_key = KeyCheck(access)
-    async with api.entered():
+    with ExitStack() as until_sent:
+        api.enter()
+        until_sent.callback(api.leave)
+        reservation = until_sent.enter_context(api.sql.results.open(api.access_control.key_name(access)))
         # One more row shows whether there are more.
         max_rows = limit + 1 if limit and form == "json" else limit
-        rows, zone = await _while_connected(request, api.sql.run(body.sql, options, max_rows))
+        rows, zone = await _while_connected(request, api.sql.run(body.sql, options, reservation, max_rows))
         check_key()
         api.counts.rows.labels("sql").inc(len(rows[:limit]))
         if form == "json":
@@ -108,12 +113,24 @@ async def sql(
             if is_packed and len(content) >= MIN_GZIP_BYTES:
                 content = await api.in_thread(gzip.compress, content, GZIP_LEVEL)
                 headers["Content-Encoding"] = "gzip"
-            return Response(content, media_type=MEDIA_TYPES[form], headers=headers)
-    chunks = formats.encode_stream(iter(rows.to_batches()), rows.schema, form)
-    if is_packed:
-        chunks, headers["Content-Encoding"] = gzip_chunks(chunks), "gzip"
-    api.enter()
-    return StreamedResponse(b"", ChunkReader(chunks, api.pool), MEDIA_TYPES[form], headers, check_key, api.leave)
+            if len(content) <= SMALL_BYTES:
+                return Response(content, media_type=MEDIA_TYPES[form], headers=headers)
+            # Sent at once, it would wait in the buffer of the connection, where no budget counts it.
+            reservation.resize(len(content))
+            headers["Content-Length"] = str(len(content))
+            chunks = _split_bytes(content)
+        else:
+            chunks = formats.encode_stream(iter(split_result(rows)), rows.schema, form)
+            if is_packed:
+                chunks = gzip_chunks(chunks)
+                headers["Content-Encoding"] = "gzip"
+        reader = ChunkReader(chunks, api.pool)
+        return StreamedResponse(b"", reader, MEDIA_TYPES[form], headers, check_key, until_sent.pop_all().close)
+
+
+def _split_bytes(content: bytes) -> Iterator[bytes]:
+    for start in range(0, len(content), PART_BYTES):
+        yield content[start : start + PART_BYTES]
 
 
 async def _read_body(request: Request) -> SqlBody:

@@ -57,7 +57,9 @@ def sql(
         statement = sys.stdin.read()
     if statement is None and output is not None:
         raise StatementError("--output needs a statement", hint=f'fluvial sql "SELECT …" --output {output}')
-    options = Options(zone, max_read, "--max-read {}", types="exact" if form in BINARY else "plain")
+    options = Options(
+        zone, max_read, "--max-read {}", types="exact" if form in BINARY else "plain", zone_option="--zone {}"
+    )
     with connect(settings) as database:
         if statement is None:
             prompt(database, options, form)

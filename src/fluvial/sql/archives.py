@@ -12,6 +12,7 @@ from fluvial.archive.storage import ArchiveError, ArchiveFile
 from fluvial.arrow import UTC_MS
 from fluvial.declare.row_schemas import field_kind, field_type
 from fluvial.declare.topics import Topic
+from fluvial.errors import FluvialError
 from fluvial.sql.conditions import Alternative
 from fluvial.sql.demands import Demand
 from fluvial.sql.results import ResultTable
@@ -24,6 +25,20 @@ _ERROR = "decode_error"
 _VERSION = ("final", "generation", "source_offset")
 _TYPES = {"text": pa.string(), "integer": pa.int64(), "number": pa.float64(), "boolean": pa.bool_()}
 _LOGICAL_TYPES = {"timestamp-millis": UTC_MS, "timestamp-micros": pa.timestamp("us", "UTC"), "date": pa.date32()}
+
+
+class NotArchivedError(ArchiveError):
+    """An archive has no files of a topic. The message does not name its location, which is not for clients of the API."""
+
+
+def may_be_archived(location: str, topic: str) -> bool:
+    """Return whether an archive has a folder of a topic, or cannot tell. Reading the table then reports why."""
+    from fluvial.archive.locations import storage_at
+
+    try:
+        return bool(storage_at(location).partitions(topic))
+    except (FluvialError, OSError):
+        return True
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +79,7 @@ class ArchivedEvents(Source):
     def __init__(self, location: str, name: str, topic: Topic, avro: Mapping[str, Any]) -> None:
         from fluvial.archive.events import column_name  # loads the decoder
 
-        self._archive = ArchivedTopic(location, name, "events", f"fluvial archive {name} --to {location} --decoded")
+        self._archive = ArchivedTopic(location, name, "events", f"fluvial archive {name} --to ARCHIVE --decoded")
         types = {column_name(f["name"]): _event_type(field_type(avro, f["name"], name)) for f in avro["fields"]}
         place = {"partition": pa.int32(), "offset": pa.int64(), "timestamp": UTC_MS}
         self.schema = pa.schema({name: kind for name, kind in types.items() if kind is not None} | place)
@@ -107,7 +122,7 @@ class _ArchiveScan(Scan):
             for file in archived_files(storage, archive.topic, partition)
         ]
         if not self._files:
-            raise ArchiveError(f"{archive.location} has no archive of {archive.topic}", hint=archive.command)
+            raise NotArchivedError(f"this deployment has no archive of {archive.topic}", hint=archive.command)
         self.most_rows = sum(file.next - file.first for _, file in self._files)
 
     def estimate_rows(self) -> float:

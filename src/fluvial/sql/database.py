@@ -5,7 +5,7 @@ import itertools
 import math
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -14,9 +14,7 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.cassandra import connected
-from fluvial.declare.calendars import load_zone
 from fluvial.declare.graph import Catalog
-from fluvial.errors import PipelineError
 from fluvial.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
 from fluvial.settings import Settings
 from fluvial.sql.demands import Demand, find_demands
@@ -27,6 +25,7 @@ from fluvial.sql.sources import Permissions, Scan, Source, WholeTable
 from fluvial.sql.statements import References, check_text, find_references
 from fluvial.sql.store import CassandraStore, Store
 from fluvial.sql.tables import SqlTable, find_tables
+from fluvial.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
 
 TABLES_SECONDS = 1.0
 # A table that is read more quickly shows no progress.
@@ -52,8 +51,8 @@ class Options:
     """How a statement runs.
 
     Attributes:
-        zone: the time zone of dates and times without one, of date functions, and of the result. By default that of the
-            statement's calendar tables if they agree, otherwise UTC.
+        zone: the time zone of dates and times without one, of date functions, and of the result. `fluvial.sql.zones`
+            has the default.
         max_read: the greatest estimated number of rows to read; by default ``sql.max_read``.
         max_read_option: how the caller's users set ``max_read``, for the hint of a refusal.
         permissions: what the caller may read.
@@ -61,6 +60,11 @@ class Options:
         tables: more tables for this statement, by name in lower case.
         report: gets the progress of long scans.
         cancelled: stops the statement when it is set.
+        zone_option: how the caller's users set ``zone``, for the hint of a refusal.
+        max_read_ceiling: the greatest ``max_read`` that they can set.
+        timeout_seconds: a time limit, if it is shorter than ``sql.timeout_seconds``.
+        macros: DDL of macros that the statement calls. It is not checked, so it must contain no text of a user.
+        reserve: gets the size in bytes of a growing result in `Database.collect`, and raises an error to refuse it.
     """
 
     zone: str | None = None
@@ -71,6 +75,11 @@ class Options:
     tables: Mapping[str, pa.Table] = field(default_factory=dict)
     report: ReportProgress = no_report
     cancelled: threading.Event | None = None
+    zone_option: str = 'zone="{}"'
+    max_read_ceiling: int | None = None
+    timeout_seconds: float = math.inf
+    macros: str = ""
+    reserve: Callable[[int], None] = lambda _: None
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +122,8 @@ class Database:
 
     def schemas(self, permissions: Permissions | None = None) -> dict[str, pa.Schema]:
         """Return the columns of the tables that a caller may read, by name."""
-        return {name: table.source().schema for name, table in self._readable(permissions or Permissions()).items()}
+        readable = self._readable(permissions or Permissions())
+        return {name: table.source().schema for name, table in readable.items() if table.is_listed()}
 
     def query(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
         """Return the result of a statement; see `Options` for the arguments and `stream` for the errors."""
@@ -121,19 +131,26 @@ class Database:
 
     def collect(self, statement: str, options: Options, max_rows: int | None = None) -> tuple[pa.Table, str]:
         """Return the rows of a statement, at most ``max_rows``, and their zone. They count against its memory limit."""
-        batches, rows, size = [], 0, 0
         with self.stream(statement, options) as result:
-            for batch in result.batches:
-                batches.append(batch)
-                rows, size = rows + batch.num_rows, size + batch.nbytes
-                if max_rows is not None and rows >= max_rows:
-                    break
-                if size > self.settings.memory_mb << 20:
-                    raise LimitError(
-                        f"the result exceeds the memory limit of {self.settings.memory_mb:,} MB after {rows:,} rows",
-                        hint="select fewer rows, raise sql.memory_mb, or write a file with `fluvial sql --output`",
-                    )
-        return pa.Table.from_batches(batches, result.schema).slice(0, max_rows), result.zone
+            # No variable has the batches, or the traceback of a refusal would keep them in memory.
+            rows = pa.Table.from_batches(list(self._within_limits(result, options, max_rows)), result.schema)
+        return rows.slice(0, max_rows), result.zone
+
+    def _within_limits(self, result: Result, options: Options, max_rows: int | None) -> Iterator[pa.RecordBatch]:
+        rows = size = 0
+        for batch in result.batches:
+            rows += batch.num_rows
+            size += batch.nbytes
+            is_last = max_rows is not None and rows >= max_rows
+            if size > self.settings.memory_mb << 20 and not is_last:
+                raise LimitError(
+                    f"the result exceeds the memory limit of {self.settings.memory_mb:,} MB after {rows:,} rows",
+                    hint="select fewer rows, raise sql.memory_mb, or write a file with `fluvial sql --output`",
+                )
+            options.reserve(size)
+            yield batch
+            if is_last:
+                return
 
     @contextmanager
     def stream(self, statement: str, options: Options | None = None) -> Iterator[Result]:
@@ -147,22 +164,22 @@ class Database:
         """
         options = options or Options()
         check_text(statement)
-        deadline = Deadline(self.settings.timeout_seconds, options.cancelled)
+        deadline = Deadline(min(self.settings.timeout_seconds, options.timeout_seconds), options.cancelled)
         with self._sandboxes.borrow() as sandbox:
             try:
                 sources, demands, zone = self._plan(sandbox, statement, options, deadline)
             except RecursionError:
                 raise StatementError("the statement is nested too deeply", hint="simplify it") from None
-            options = replace(options, max_read=options.max_read or self.settings.max_read)
+            max_read = options.max_read or self.settings.max_read
+            options = replace(options, max_read=min(max_read, options.max_read_ceiling or max_read))
             reader = _Reader(sources, demands, options, deadline)
             reader.check_estimate()
             with closing(reader.run(sandbox, statement)) as parts:
                 first = next(parts)
                 names = _distinct_names(first.column_names)
-                renamed = (part.rename_columns(names) for part in itertools.chain([first], parts))
-                yield Result(
-                    first.rename_columns(names).schema, (b for part in renamed for b in part.to_batches()), zone
-                )
+                renamed = (name_offset(part.rename_columns(names), zone) for part in itertools.chain([first], parts))
+                schema = name_offset(first.rename_columns(names), zone).schema
+                yield Result(schema, (batch for part in renamed for batch in part.to_batches()), zone)
 
     def _plan(
         self, sandbox: Sandbox, statement: str, options: Options, deadline: Deadline
@@ -170,14 +187,19 @@ class Database:
         references = find_references(statement, sandbox.parse(statement, deadline))
         sources = self._sources(references, options)
         named = references.tables | {call.name for call in references.filled}
-        zones = {source.zone for name, source in sources.items() if source.zone and name in named}
-        zone = options.zone or (zones.pop() if len(zones) == 1 else "UTC")
-        try:
-            load_zone(zone)
-        except PipelineError as error:
-            raise StatementError(error.message[:200], hint=error.hint) from None
-        tables = "".join(_create_table(name, source.schema) for name, source in sources.items())
-        return sources, find_demands(statement, sandbox.plan(statement, zone, tables, deadline), sources), zone
+        tables = {name: source for name, source in sources.items() if name in named}
+        ddl = options.macros + "".join(_create_table(name, source.schema) for name, source in sources.items())
+
+        def plan_in(zone: str) -> dict[str, Demand]:
+            return find_demands(statement, sandbox.plan(statement, duckdb_zone(zone), ddl, deadline), sources)
+
+        planned_zone = options.zone or likely_zone(tables)
+        demands = plan_in(planned_zone)
+        zone = options.zone or default_zone(tables, demands, options.zone_option)
+        if zone != planned_zone:
+            sandbox.parse(statement, deadline)  # begins the statement again
+            demands = plan_in(zone)
+        return sources, demands, zone
 
     def _sources(self, references: References, options: Options) -> dict[str, Source]:
         """Return the tables that exist for a statement: those that it names and that its caller may read."""
@@ -191,8 +213,9 @@ class Database:
         for name in sorted((references.tables - references.own_tables - sources.keys()) | filled):
             if name not in readable:
                 raise self._missing(name, readable)
-        for name in readable.keys() if references.lists_tables else readable.keys() & references.tables:
-            sources.setdefault(name, readable[name].source())
+        for name, table in readable.items():
+            if name in references.tables or (references.lists_tables and table.is_listed()):
+                sources.setdefault(name, table.source())
         for call in references.filled:
             sources[call.name] = FilledResultTable(readable[call.table.lower()].source(), call)
         return sources
@@ -279,10 +302,14 @@ class _Reader:
         sufficient = _rounded(GROWTH * max(rows, self._max_read), math.ceil)
         columns = " or ".join(filter(None, (source.time, *source.key[:1])))
         restrict = f"restrict {columns} of {name.partition(' ')[0]} in WHERE, or " if columns else ""
+        ceiling = self._options.max_read_ceiling or sufficient
+        if max(rows, self._max_read + 1) > ceiling:
+            allow = f"ask the operator to raise sql.max_read_ceiling, which is {ceiling:,}"
+        else:
+            sufficient = min(sufficient, ceiling)
+            allow = f"allow it with {self._options.max_read_option.format(sufficient)}"
         return TooMuchToReadError(
-            f"the statement {what}; the limit is {self._max_read:,}",
-            hint=f"{restrict}allow it with {self._options.max_read_option.format(sufficient)}",
-            sufficient=sufficient,
+            f"the statement {what}; the limit is {self._max_read:,}", hint=restrict + allow, sufficient=sufficient
         )
 
 

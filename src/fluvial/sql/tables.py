@@ -8,7 +8,7 @@ from functools import cache, partial
 from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import Lookup
 from fluvial.settings import Settings
-from fluvial.sql.archives import ArchivedEvents, ArchivedResults
+from fluvial.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
 from fluvial.sql.results import ResultTable
 from fluvial.sql.series import SeriesList
 from fluvial.sql.sources import Source, WholeTable
@@ -19,10 +19,14 @@ SERIES = "series"
 
 @dataclass(frozen=True, slots=True)
 class SqlTable:
-    """A table, and the name under which an API key must include it; None if all may read their part of it."""
+    """A table, and the name under which an API key must include it; None if all may read their part of it.
+
+    ``is_listed`` returns whether lists of tables include it; blocking.
+    """
 
     source: Callable[[], Source]
     permission: str | None
+    is_listed: Callable[[], bool] = lambda: True
 
 
 def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
@@ -40,14 +44,15 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
         tables[table.name.lower()] = SqlTable(result, table.name)
         if (location := settings.cassandra.results_archive) and pipeline and table.bucket is not None:
             archived = partial(ArchivedResults, location, pipeline.result_topic, result())
-            tables.setdefault(f"archived_{table.name.lower()}", SqlTable(archived, table.name))
+            is_listed = cache(partial(may_be_archived, location, pipeline.result_topic))
+            tables.setdefault(f"archived_{table.name.lower()}", SqlTable(archived, table.name, is_listed))
     for name, lookup in catalog.lookups.items():
         tables.setdefault(name.lower(), SqlTable(partial(_lookup_table, settings, catalog, lookup), name))
     if location := settings.sql.events_archive:
         for full_name, topic in catalog.event_topics.items():
             name = "events_" + re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
             events = partial(ArchivedEvents, location, full_name, topic, catalog.schema_of(full_name))
-            tables.setdefault(name, SqlTable(events, name))
+            tables.setdefault(name, SqlTable(events, name, cache(partial(may_be_archived, location, full_name))))
     return tables
 
 

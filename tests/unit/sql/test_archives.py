@@ -1,5 +1,6 @@
 """Archived results and events as tables."""
 
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import numpy as np
@@ -7,6 +8,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial.api.access import ReadAccess, series_by_id
+from fluvial.api.app import api_app
 from fluvial.archive.reader import ArchiveError
 from fluvial.archive.writer import PartitionWriter, RowFormat
 from fluvial.arrow import UTC_MS
@@ -15,7 +17,8 @@ from fluvial.settings import CassandraSettings, Settings, SqlSettings
 from fluvial.sql import Database, ForbiddenTableError, Options, TooMuchToReadError
 from fluvial.sql.results import table_schema
 from fluvial.web.keys import Grant
-from support.sql_tables import START, TABLES, MemoryStore, energy_catalog, row_of
+from support.api import api_client
+from support.sql_tables import START, TABLES, MemoryStore, energy_catalog, row_of, sql_api
 
 HOUR = timedelta(hours=1)
 READING = pa.schema({"meter": pa.string(), "event_time": pa.timestamp("us", "UTC"), "total": pa.float64()})
@@ -114,3 +117,20 @@ def test_a_prefix_restricts_results_and_excludes_events_and_lookups(database):
 def test_a_missing_or_undecoded_archive_is_an_error(database, table, message):
     with pytest.raises(ArchiveError, match=message):
         database.query(f"FROM {table}")
+
+
+def test_only_what_has_been_archived_is_listed(database):
+    for names in (database.query("SHOW TABLES")["name"].to_pylist(), database.schemas()):
+        archived = [name for name in names if name.startswith(("archived_", "events_"))]
+        assert archived == ["archived_sensor_hour", "events_iot_readings", "events_meter_readings"]
+
+
+@pytest.mark.parametrize(
+    ("table", "status"), [("archived_sensor_minute", 404), ("events_social_posts", 404), ("events_iot_readings", 503)]
+)
+async def test_clients_do_not_see_the_folder_of_an_archive(database, table, status):
+    with ThreadPoolExecutor(1) as pool:
+        async with api_client(api_app(sql_api(database, MemoryStore({}), None, pool))) as http:
+            response = await http.post("/v1/sql", json={"sql": f"FROM {table}"})
+    assert response.status_code == status
+    assert database.settings.events_archive not in response.text

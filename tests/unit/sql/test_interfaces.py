@@ -197,3 +197,8 @@ def test_the_command_escapes_the_header_of_a_spreadsheet(commands):
 def test_no_text_is_written_under_the_name_of_a_workbook(commands, options):
     assert "--format spreadsheet --output x.csv" in commands.run("sql", "SELECT 1", *options, code=1).err
     assert list(commands.folder.iterdir()) == []
+
+
+async def test_large_json_arrives_complete(post):
+    rows = (await post("SELECT string_agg(md5(range::VARCHAR), '') FROM range(20000)")).json()["rows"]
+    assert len(rows[0][0]) == 32 * 20_000

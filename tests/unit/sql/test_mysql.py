@@ -1,12 +1,9 @@
 """Real clients of the MySQL protocol: PyMySQL, SQLAlchemy, the command-line client and JDBC."""
 
-import asyncio
 import shutil
 import socket
 import subprocess
-import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, contextmanager
 from datetime import date, datetime
 from pathlib import Path
 
@@ -15,47 +12,19 @@ import pytest
 import sqlalchemy
 from pymysql.constants import COMMAND
 
-from fluvial.api.mysql.server import mysql_server
 from fluvial.cluster.artifacts import read_lock
 from fluvial.errors import SettingsError
-from fluvial.settings import ApiSettings
-from fluvial.web.keys import Grant
 from support import java_programs
 from support.gateway_endpoints import Authority
-from support.sql_tables import TABLES, sql_api
+from support.mysql import ENDLESS, GRANTS, KEY, connect, fetch, serving
+from support.sql_tables import TABLES
 from support.waiting import until
 
 SUPPORT = Path(java_programs.__file__).parent
-# As long as a real one, which is longer than the challenge that masks it.
-KEY = "flv_0123abcd_" + "aB3-_xY9" * 5 + "end"
-GRANTS = {
-    KEY: Grant("analysts", tables=("all",)),
-    "key-of-a": Grant("tenant", prefix="a/", tables=("all",)),
-    "key-of-a-device": Grant("device", topics=("iot.readings",)),
-}
 ALL_TABLES = sorted([*TABLES, "meters", "series"])
-ENDLESS = "SELECT sum(hash(a.range, b.range) % 2) FROM range(10000000) a, range(10000000) b"
 BY_SENSOR = (
     "SELECT sensor_id, window_start, count, final FROM sensor_hour WHERE sensor_id = ? AND metric = 'heat' ORDER BY 2"
 )
-
-
-@contextmanager
-def serving(database, store, grants, **settings):
-    """Provide the port of a server in another thread."""
-    loop, stack = asyncio.new_event_loop(), AsyncExitStack()
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    try:
-        with ThreadPoolExecutor(2) as pool:
-            api = sql_api(database, store, grants, pool)
-            server = mysql_server(api, api.sql, ApiSettings(**{"mysql_url": "mysql://127.0.0.1:0"} | settings))
-            yield asyncio.run_coroutine_threadsafe(stack.enter_async_context(server), loop).result()
-    finally:
-        asyncio.run_coroutine_threadsafe(stack.aclose(), loop).result()
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join()
-        loop.close()
 
 
 @pytest.fixture(scope="module")
@@ -70,16 +39,6 @@ def secured(database, shared_store, tmp_path_factory):
     certificate, key = authority.signed("api")
     with serving(database, shared_store, GRANTS, tls_cert=certificate, tls_key=key) as port:
         yield port, authority.ca
-
-
-def connect(port, password=KEY, **options):
-    return pymysql.connect(host="127.0.0.1", port=port, user="anyone", password=password, **options)
-
-
-def fetch(connection, statement, *parameters):
-    with connection.cursor() as cursor:
-        cursor.execute(statement, parameters or None)
-        return list(cursor.fetchall())
 
 
 @pytest.fixture
@@ -165,6 +124,8 @@ def test_translated_conditions_reach_the_store(client, store):
 
 def test_the_session_has_a_zone_and_a_limit(client):
     statement = "SELECT min(window_start) FROM meter_day"
+    assert fetch(client, statement) == [(datetime(2026, 3, 27),)]
+    fetch(client, "SET time_zone = 'UTC'")
     assert fetch(client, statement) == [(datetime(2026, 3, 26, 23),)]
     for zone, hour in (("Europe/Berlin", 0), ("+03:00", 2)):
         fetch(client, "SET time_zone = %s", zone)

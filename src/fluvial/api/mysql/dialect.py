@@ -1,24 +1,40 @@
-"""Translate what tools write in MySQL's dialect into DuckDB's. The result is checked like any other statement."""
+"""Parse MySQL's dialect, in which DuckDB's own functions and most of its clauses are extensions."""
 
+import logging
 import re
 from contextlib import suppress
 from typing import Any, ClassVar
 
 import sqlglot
-from mysql_mimic.constants import INFO_SCHEMA
 from sqlglot import exp
 from sqlglot.dialects.mysql import MySQL
-from sqlglot.errors import ErrorLevel
+from sqlglot.errors import ParseError
+from sqlglot.parsers.mysql import MySQLParser
+from sqlglot.tokens import TokenType
 
-from fluvial.api.mysql.catalogue import DATABASE, system_table_name
+# The key in the ``meta`` of a selected expression that has its text.
+SOURCE_TEXT = "source_text"
+# The key in the ``meta`` of an expression in a form that only DuckDB has, which keeps its meaning.
+NATIVE = "native"
 
+# The functions of MySQL that sqlglot translates. All others keep their names and arguments: it would read DuckDB's functions as
+# those of other systems.
+_LEFT_TO_SQLGLOT = frozenset({
+    "AVG", "BIT_AND", "BIT_OR", "BIT_XOR", "COUNT", "CURDATE", "CURRENT_DATE", "DATE", "IF", "INSERT",
+    "INSTR", "ISNULL", "JSON_ARRAYAGG", "LOCATE", "MAKETIME", "MAX", "MIN", "MOD", "RAND", "REGEXP_INSTR", "REGEXP_LIKE", "SHA",
+    "SHA2", "SPACE", "STD", "STDDEV", "STDDEV_POP", "STDDEV_SAMP", "SUM", "VARIANCE", "VAR_POP", "VAR_SAMP",
+})  # fmt: skip
 _TEXT_OR_COMMENT = re.compile(r"'[^']*'|/\*.*?(?:\*/|\Z)|--[^\n]*", re.S)
 _HEXADECIMAL = re.compile(rf"""\b[xX]'((?:[0-9a-fA-F]{{2}})*)'|"[^"]*"|`[^`]*`|{_TEXT_OR_COMMENT.pattern}""", re.S)
+_COLUMN_NUMBER = re.compile(r"^[^#\n]*#\d", re.M)
 _ABOUT_THE_SERVER = re.compile(
     r"^\s*(set|show|use|begin|start|commit|rollback|kill)\b|^\s*desc(ribe)?\s+[\w.`]+[\s;]*$|@@|\binformation_schema\b"
     r"|\b(database|schema|version|user|current_user|connection_id)\s*\(\s*\)",
     re.I,
 )
+
+# sqlglot logs statements that it does not understand, with any password in them.
+logging.getLogger("sqlglot").disabled = True
 
 
 class ClientDialect(MySQL):
@@ -30,9 +46,59 @@ class ClientDialect(MySQL):
     class Tokenizer(MySQL.Tokenizer):
         """Double quotes are for names."""
 
+        DASH_COMMENT_REQUIRES_BOUNDARY = False
         QUOTES: ClassVar[Any] = ["'"]
         IDENTIFIERS: ClassVar[Any] = ["`", '"']
         STRING_ESCAPES: ClassVar[Any] = ["'"]
+        KEYWORDS: ClassVar[Any] = MySQL.Tokenizer.KEYWORDS | {
+            "TIMESTAMP": TokenType.TIMESTAMP,
+            "INT8": TokenType.BIGINT,
+            "POSITIONAL": TokenType.POSITIONAL,
+        }
+
+    class Parser(MySQLParser):
+        """The ANTI of an ANTI JOIN is not the alias of a table."""
+
+        FUNCTIONS: ClassVar[Any] = {name: f for name, f in MySQLParser.FUNCTIONS.items() if name in _LEFT_TO_SQLGLOT}
+        FUNCTION_PARSERS: ClassVar[Any] = {
+            name: parser
+            for name, parser in MySQLParser.FUNCTION_PARSERS.items()
+            if name not in (*exp.ArgMax.sql_names(), *exp.ArgMin.sql_names())
+        } | {"TRIM": lambda self: self._parse_either_trim()}
+        COLUMN_OPERATORS: ClassVar[Any] = MySQLParser.COLUMN_OPERATORS | {
+            TokenType.DCOLON: lambda _, this, to: _mark_native(exp.Cast(this=this, to=to))
+        }
+        TABLE_ALIAS_TOKENS: ClassVar[Any] = MySQLParser.TABLE_ALIAS_TOKENS - {TokenType.ANTI, TokenType.SEMI}
+
+        def _parse_interval(self, *arguments: Any, **named: Any) -> Any:
+            interval = super()._parse_interval(*arguments, **named)
+            has_unit_in_text = isinstance(interval, exp.Interval) and self._prev.token_type == TokenType.STRING
+            return _mark_native(interval) if has_unit_in_text else interval
+
+        def _parse_bitwise(self) -> Any:
+            # MySQL's parser would leave || to be read as OR.
+            expression = super()._parse_bitwise()
+            while self._match(TokenType.DPIPE):
+                expression = self.expression(exp.DPipe(this=expression, expression=super()._parse_bitwise()))
+            return expression
+
+        def _parse_either_trim(self) -> Any:
+            first = self._index
+            trim = self._parse_trim()
+            has_from = any(token.token_type == TokenType.FROM for token in self._tokens[first : self._index])
+            return trim if has_from else _mark_native(trim)
+
+        def _parse_expression(self) -> Any:
+            first = self._curr
+            expression = super()._parse_expression()
+            if expression is not None:
+                expression.meta[SOURCE_TEXT] = self._find_sql(first, self._prev)
+            return expression
+
+
+def _mark_native(node: Any) -> Any:
+    node.meta[NATIVE] = True
+    return node
 
 
 def decode_hexadecimal(statement: str) -> str:
@@ -58,58 +124,7 @@ def parse(statement: str) -> list[Any]:
     Raises:
         SqlglotError: it is not MySQL.
     """
+    if _COLUMN_NUMBER.search(_HEXADECIMAL.sub(" ", statement)):
+        raise ParseError("# and a digit is a column of DuckDB; a comment needs a space after #")
     trees = sqlglot.parse(statement, read=ClientDialect)
     return [tree for tree in trees if tree is not None and not isinstance(tree, exp.Semicolon)]
-
-
-def to_duckdb(tree: Any) -> str:
-    """Return a statement in DuckDB's dialect.
-
-    Raises:
-        SqlglotError: it has no equivalent.
-    """
-    tree = exp.paren(tree)  # so that the root can be replaced too
-    for node in reversed(list(tree.walk())):
-        if (translated := _translate(node)) is not node:
-            node.replace(translated)
-    return str(tree.this.sql("duckdb", unsupported_level=ErrorLevel.RAISE, comments=False))
-
-
-def _translate(node: Any) -> Any:
-    if isinstance(node, exp.Table | exp.Column) and (database := node.text("db").lower()) in (DATABASE, *INFO_SCHEMA):
-        node.set("db", None)
-        if isinstance(node, exp.Table) and database != DATABASE:
-            node.set("alias", node.args.get("alias") or exp.TableAlias(this=node.this))
-            node.set("this", exp.to_identifier(system_table_name(database, node.name), quoted=True))
-    elif isinstance(node, exp.Collate):
-        return node.this.copy()
-    elif isinstance(node, exp.Anonymous) and node.name.upper() == "UNIX_TIMESTAMP":
-        return _call("floor(epoch(CAST(x AS TIMESTAMPTZ)))::BIGINT", *node.expressions or [exp.CurrentTimestamp()])
-    elif isinstance(node, exp.Anonymous) and node.name.upper() == "MAKEDATE" and len(node.expressions) == 2:
-        return _call("(make_date(x, 1, 1) + CAST(y AS INTEGER) - 1)", *node.expressions)
-    elif isinstance(node, exp.Upper | exp.Lower):  # MySQL converts numbers to text
-        node.set("this", exp.cast(node.this, "text"))
-    elif isinstance(node, exp.DayOfWeek):  # from 1 for Sunday
-        return _call("(isodow(x) % 7 + 1)", node.this)
-    elif isinstance(node, exp.Select) and node.args.get("having") and not node.args.get("group"):
-        return node if node.find(exp.AggFunc) else _having_as_where(node)
-    return node
-
-
-def _call(template: str, *arguments: Any) -> Any:
-    """Return an expression of DuckDB with arguments in place of x and y."""
-    by_name = dict(zip("xy", arguments, strict=False))
-    tree = sqlglot.parse_one(template, read="duckdb")
-    return tree.transform(lambda node: by_name[node.name].copy() if isinstance(node, exp.Column) else node)
-
-
-def _having_as_where(select: Any) -> Any:
-    """MySQL allows HAVING without groups, as a condition on the result."""
-    select = select.copy()
-    selected = {column.alias.lower(): column.this for column in select.expressions if column.alias}
-
-    def expand(node: Any) -> Any:
-        is_alias = isinstance(node, exp.Column) and not node.table and node.name.lower() in selected
-        return exp.paren(selected[node.name.lower()]) if is_alias else node
-
-    return select.where(select.args.pop("having").this.transform(expand))

@@ -6,10 +6,11 @@ import logging
 import socket
 import ssl
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, suppress
 from typing import Any
 from urllib.parse import urlsplit
 
+import pyarrow as pa
 from mysql_mimic import packets
 from mysql_mimic.connection import Connection
 from mysql_mimic.control import Control
@@ -18,10 +19,12 @@ from mysql_mimic.stream import ConnectionClosed
 from mysql_mimic.types import Capabilities, ServerStatus
 
 from fluvial.api.context import Api
+from fluvial.api.mysql.access_log import ConnectionLog, method_of
 from fluvial.api.mysql.columns import column_packet, row_packets
 from fluvial.api.mysql.login import AnyLogin, ApiKeyLogin, OneLogin
 from fluvial.api.mysql.session import ClientSession
 from fluvial.api.mysql.stream import PacketStream
+from fluvial.api.result_budget import split_result
 from fluvial.api.statements import StatementRunner
 from fluvial.errors import SettingsError
 from fluvial.settings import ApiSettings
@@ -29,17 +32,24 @@ from fluvial.web.loopback import is_loopback
 
 log = logging.getLogger(__name__)
 
-ROWS_PER_WRITE = 2_000
 RETRY_SECONDS = 0.1
 
 
 class ClientConnection(Connection):  # type: ignore[misc]
     """One client, from its handshake to its end."""
 
-    def __init__(self, api: Api, stream: PacketStream, session: ClientSession, tls: ssl.SSLContext | None) -> None:
+    def __init__(
+        self,
+        api: Api,
+        stream: PacketStream,
+        session: ClientSession,
+        tls: ssl.SSLContext | None,
+        access_log: ConnectionLog,
+    ) -> None:
         login = AnyLogin() if api.access_control.open else ApiKeyLogin(session.log_in, lambda: stream.is_encrypted)
         super().__init__(stream, session, Control(), OneLogin(login), ssl=tls)
         self._api = api
+        self._access_log = access_log
         # Drivers then escape quotes in parameters by doubling them, which is DuckDB's way too.
         self.status_flags = ServerStatus.SERVER_STATUS_NO_BACKSLASH_ESCAPES | ServerStatus.SERVER_STATUS_AUTOCOMMIT
         self.server_capabilities |= Capabilities.CLIENT_TRANSACTIONS
@@ -59,10 +69,12 @@ class ClientConnection(Connection):  # type: ignore[misc]
     async def authenticate(self, *arguments: Any, **named: Any) -> None:
         """Log in, or end the connection. After a refusal, mysql-mimic itself would still answer commands."""
         self.session.username = None
-        if self.ssl is not None and not self.stream.is_encrypted:
-            await self.stream.write(self.error(msg="this server requires TLS", code=ErrorCode.ACCESS_DENIED_ERROR))
-        else:
-            await super().authenticate(*arguments, **named)
+        with self._access_log.request("LOGIN") as request:
+            if self.ssl is not None and not self.stream.is_encrypted:
+                await self.stream.write(self.error(msg="this server requires TLS", code=ErrorCode.ACCESS_DENIED_ERROR))
+            else:
+                await super().authenticate(*arguments, **named)
+            request.status = int(ErrorCode.ACCESS_DENIED_ERROR) if self.session.username is None else "ok"
         if self.session.username is None:
             self.stream.close()
             raise ConnectionClosed
@@ -72,14 +84,25 @@ class ClientConnection(Connection):  # type: ignore[misc]
     async def handle_query(self, data: bytes) -> None:
         """Answer a statement. Its errors are for the client, not for the log."""
         try:
-            query = packets.parse_com_query(self.capabilities, self.client_charset, data)
-            rows = await self.session.execute(query.sql)
+            with self._access_log.request("QUERY") as request, ExitStack() as until_sent:
+                try:
+                    statement = self._decode(data)
+                    request.method = method_of(statement)
+                    await self._send_result(await self.session.execute(statement, until_sent))
+                    request.status = "ok"
+                except MysqlError as error:
+                    request.status = int(error.code)
+                    await self.stream.write(self.error(msg=error.msg, code=error.code))
+        except ConnectionClosed:
+            self.stream.close()  # mysql-mimic would log the exception; this ends its loop at the next read
+
+    def _decode(self, data: bytes) -> str:
+        try:
+            return str(packets.parse_com_query(self.capabilities, self.client_charset, data).sql)
         except UnicodeDecodeError:
-            await self.stream.write(self.error(msg="the statement is not UTF-8", code=ErrorCode.PARSE_ERROR))
-            return
-        except MysqlError as error:
-            await self.stream.write(self.error(msg=error.msg, code=error.code))
-            return
+            raise MysqlError("the statement is not UTF-8", ErrorCode.PARSE_ERROR) from None
+
+    async def _send_result(self, rows: pa.Table | None) -> None:
         if rows is None:
             await self.stream.write(self.ok())
             return
@@ -87,10 +110,10 @@ class ClientConnection(Connection):  # type: ignore[misc]
         self.stream.write_many(
             [count, *map(column_packet, rows.schema), *([] if self.deprecate_eof() else [self.eof()])]
         )
-        for batch in rows.to_batches(ROWS_PER_WRITE):
+        for batch in split_result(rows):
             self.stream.write_many(await self._api.in_thread(row_packets, batch))
             await self.stream.drain()
-        await self.stream.write(self.ok_or_eof())
+        await self.stream.write(self.ok_or_eof(warnings=len(self.session.warnings)))
 
     def error(self, msg: object = "", code: int = ErrorCode.UNKNOWN_ERROR) -> bytes:
         """Return the packet of an error, also with a code that mysql-mimic does not know."""
@@ -118,11 +141,12 @@ async def mysql_server(api: Api, statements: StatementRunner, settings: ApiSetti
     sessions: dict[int, ClientSession] = {}
     clients: set[asyncio.Task[None]] = set()
 
-    async def serve_client(client: socket.socket, connection_id: int) -> None:
+    async def serve_client(client: socket.socket, host: str, connection_id: int) -> None:
         stream = PacketStream(client, settings.read_timeout_seconds)
         session = sessions[connection_id] = ClientSession(api, statements, sessions)
         try:
-            connection = ClientConnection(api, stream, session, tls)
+            access_log = ConnectionLog(stream, host, connection_id, settings.access_log)
+            connection = ClientConnection(api, stream, session, tls, access_log)
             connection.connection_id = connection_id
             await connection.serve(settings.read_timeout_seconds)
         finally:
@@ -132,7 +156,7 @@ async def mysql_server(api: Api, statements: StatementRunner, settings: ApiSetti
     async def accept(listener: socket.socket) -> None:
         for connection_id in itertools.count(1):
             try:
-                client, _ = await asyncio.get_running_loop().sock_accept(listener)
+                client, address = await asyncio.get_running_loop().sock_accept(listener)
             except OSError as error:
                 log.warning("api: cannot accept a MySQL connection: %s", error)
                 await asyncio.sleep(RETRY_SECONDS)
@@ -143,7 +167,7 @@ async def mysql_server(api: Api, statements: StatementRunner, settings: ApiSetti
             with suppress(OSError):
                 client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 client.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            clients.add(task := asyncio.create_task(serve_client(client, connection_id % 2**32)))
+            clients.add(task := asyncio.create_task(serve_client(client, address[0], connection_id % 2**32)))
             task.add_done_callback(clients.discard)
 
     with _listen(settings) as listener:

@@ -1,9 +1,13 @@
 """The statements of one client: its variables, questions about the catalogue, and SQL."""
 
 import asyncio
+import math
 import re
-from collections.abc import Mapping
-from typing import Any
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 import pyarrow as pa
 from mysql_mimic.errors import ErrorCode, MysqlError
@@ -17,20 +21,30 @@ from sqlglot.errors import SqlglotError
 from fluvial import __version__
 from fluvial.api.access import KeyCheck, ReadAccess
 from fluvial.api.context import Api
-from fluvial.api.mysql import dialect
+from fluvial.api.mysql import dialect, translation
 from fluvial.api.mysql.catalogue import DATABASE, create_table, system_tables
 from fluvial.api.mysql.stream import MAX_REQUEST_BYTES
 from fluvial.api.problems import ApiError
+from fluvial.api.result_budget import Reservation
 from fluvial.api.statements import StatementRunner
-from fluvial.declare.calendars import load_zone
 from fluvial.errors import FluvialError
 from fluvial.sql import Options
 from fluvial.sql.errors import NotUnderstoodError
 from fluvial.sql.statements import check_text
+from fluvial.sql.zones import duckdb_zone
+
+T = TypeVar("T")
+
+# How often a running statement checks that its client is still there.
+WATCH_SECONDS = 0.2
+# Translating a longer text takes a slot, as running it does. Short ones, such as KILL, must not wait for one.
+SHORT_STATEMENT_LENGTH = 2_000
 
 # Name: type, default, whether a client can set it.
 _VARIABLES = SYSTEM_VARIABLES | {
     "max_read": (int, None, True),
+    "sql_dialect": (str.lower, "mysql", True),
+    "time_zone": (str, "SYSTEM", True),
     "max_allowed_packet": (int, MAX_REQUEST_BYTES, False),
     "sql_mode": (str, "NO_BACKSLASH_ESCAPES", False),
     "license": (str, "Apache-2.0", False),
@@ -45,7 +59,6 @@ _ERROR_CODES = {
 _NO_SUCH_TABLE = 1146
 # Lists that tools ask for, and that are empty here.
 _EMPTY_LISTS = {
-    "WARNINGS",
     "ERRORS",
     "STATUS",
     "ENGINES",
@@ -56,6 +69,20 @@ _EMPTY_LISTS = {
     "TRIGGERS",
 }
 _PLACE = re.compile(r"^line \d+, column \d+: ")
+_ONLY_DUCKDB = (
+    "the statement is not valid in MySQL's dialect, so it has DuckDB's functions and order of nulls; "
+    "SET sql_dialect = 'duckdb' selects these for all statements"
+)
+_WARNINGS = pa.schema({"Level": pa.string(), "Code": pa.int64(), "Message": pa.string()})
+
+
+@dataclass(frozen=True, slots=True)
+class _Call:
+    """A statement as the client has sent it, what it may read, and the memory of its result."""
+
+    statement: str
+    access: ReadAccess
+    reservation: Reservation
 
 
 class ClientSession(Session):  # type: ignore[misc]
@@ -68,6 +95,8 @@ class ClientSession(Session):  # type: ignore[misc]
         self._sessions = sessions
         self._authorization: str | None = None
         self._running: asyncio.Future[Any] | None = None
+        self.warnings: list[str] = []
+        self._previous_warnings: list[str] = []
 
     def log_in(self, key: str) -> None:
         """Use an API key for all statements.
@@ -76,7 +105,7 @@ class ClientSession(Session):  # type: ignore[misc]
             ApiError: it is invalid.
         """
         self._authorization = f"Bearer {key}"
-        self._api.access_control.authorize(self._authorization)
+        self._api.access_control.identify(self._authorization)
 
     async def use(self, database: str) -> None:
         """Select the only database.
@@ -87,24 +116,33 @@ class ClientSession(Session):  # type: ignore[misc]
         if database.lower() != DATABASE:
             raise MysqlError(f"there is no database {database[:64]}; use {DATABASE}", ErrorCode.NO_DB_ERROR)
 
-    async def execute(self, statement: str) -> pa.Table | None:
+    async def execute(self, statement: str, until_sent: ExitStack) -> pa.Table | None:
         """Return the result of a statement, if it has one. The API key is checked each time.
+
+        The result counts against the memory budget until the caller closes ``until_sent``.
 
         Raises:
             MysqlError: the statement is refused or fails.
+            ConnectionClosed: the client has left, and the statement was stopped.
         """
         self.database = DATABASE
+        self._previous_warnings = self.warnings
+        self.warnings = []
         try:
-            check_text(statement)
-            statement = dialect.decode_hexadecimal(statement)
-            access = self._api.access_control.authorize(self._authorization)
+            access = self._api.access_control.identify(self._authorization)
             check_key = KeyCheck(access)
+            check_text(statement)
+            await self._keep_to_rate(access)
+            reservation = self._statements.results.open(self._api.access_control.key_name(access))
+            call = _Call(dialect.decode_hexadecimal(statement), access, until_sent.enter_context(reservation))
             async with self._api.entered():
-                self._running = running = asyncio.ensure_future(self._answer(statement, access))
+                self._running = running = asyncio.ensure_future(self._answer(call))
                 try:
-                    await asyncio.wait([running])
+                    while not (await asyncio.wait([running], timeout=WATCH_SECONDS))[0]:
+                        self.connection.stream.check_connected()
                 finally:
                     running.cancel()
+                    self._running = None  # an idle connection must not keep its last result
             if running.cancelled():
                 raise MysqlError("the statement was cancelled", ErrorCode.SESSION_WAS_KILLED)
             rows: pa.Table | None = running.result()
@@ -118,29 +156,51 @@ class ClientSession(Session):  # type: ignore[misc]
             raise MysqlError(f"the statement is not understood: {message}", ErrorCode.PARSE_ERROR) from None
         return rows
 
-    async def _answer(self, statement: str, access: ReadAccess) -> pa.Table | None:
-        if dialect.is_about_the_server(statement):
-            return await self._answer_as_mysql(statement, access)
+    async def _keep_to_rate(self, access: ReadAccess) -> None:
+        """Delay a statement that exceeds the key's rate. Drivers send several when they connect, and do not retry."""
+        latest = time.monotonic() + self._statements.database.settings.wait_seconds
+        while True:
+            try:
+                self._api.access_control.count_request(access.grant)
+            except ApiError as error:
+                delay = error.retry_after_seconds or math.inf
+                if time.monotonic() + delay > latest:
+                    raise
+            else:
+                return
+            await asyncio.sleep(delay)
+            self.connection.stream.check_connected()
+
+    async def _answer(self, call: _Call) -> pa.Table | None:
+        if dialect.is_about_the_server(call.statement):
+            return await self._answer_as_mysql(call)
+        if self.variables["sql_dialect"] == "duckdb":
+            return await self._select(translation.Translation(call.statement), call)
         try:
-            return await self._select(statement, access)
-        except ApiError as error:
-            if not isinstance(error.__cause__, NotUnderstoodError):
-                raise
-            as_duckdb = error
-        try:
-            return await self._answer_as_mysql(statement, access)
-        except SqlglotError:
-            raise as_duckdb from None
+            return await self._answer_as_mysql(call)
+        except (SqlglotError, RecursionError):
+            as_mysql = None
         except ApiError as error:
             if not isinstance(error.__cause__, NotUnderstoodError):
                 raise
             as_mysql = _PLACE.sub("", error.message)
-            if as_mysql == _PLACE.sub("", as_duckdb.message):
-                raise as_duckdb from None
-            raise ApiError("bad-sql", f"as MySQL: {as_mysql}\nas DuckDB: {as_duckdb.message}") from None
+        # It has no meaning in MySQL's dialect, so DuckDB's is its only one.
+        try:
+            rows = await self._select(translation.Translation(call.statement), call)
+        except ApiError as error:
+            if not isinstance(error.__cause__, NotUnderstoodError) or as_mysql in (None, _PLACE.sub("", error.message)):
+                raise
+            raise ApiError("bad-sql", f"as MySQL: {as_mysql}\nas DuckDB: {error.message}") from None
+        self.warnings.append(_ONLY_DUCKDB)
+        return rows
 
-    async def _answer_as_mysql(self, statement: str, access: ReadAccess) -> pa.Table | None:
-        trees = await asyncio.to_thread(dialect.parse, statement)
+    async def _in_thread(self, call: _Call, work: Callable[[], T]) -> T:
+        is_short = len(call.statement) <= SHORT_STATEMENT_LENGTH
+        async with nullcontext() if is_short else self._statements.queue.slot(call.reservation.key):
+            return await asyncio.to_thread(work)
+
+    async def _answer_as_mysql(self, call: _Call) -> pa.Table | None:
+        trees = await self._in_thread(call, lambda: dialect.parse(call.statement))
         if len(trees) != 1:
             raise MysqlError(f"{len(trees)} statements were given; send one at a time", ErrorCode.PARSE_ERROR)
         [tree] = trees
@@ -155,7 +215,7 @@ class ClientSession(Session):  # type: ignore[misc]
         if isinstance(tree, exp.Describe) and isinstance(tree.this, exp.Table):
             tree = exp.Show(this="COLUMNS", target=exp.to_identifier(tree.this.name))
         if isinstance(tree, exp.Show):
-            return await self._show_list(tree, access)
+            return await self._show_list(tree, call)
         # DuckDB has the current time itself.
         functions = {
             name: f for name, f in mysql_function_mapping(self).items() if not re.search("TIME|DATE|NOW", name)
@@ -164,37 +224,51 @@ class ClientSession(Session):  # type: ignore[misc]
             if isinstance(tree, exp.Set):
                 self._set(tree)
                 return None
-            return await self._select_translated(tree, access)
+            return await self._select_translated(tree, call)
 
     async def _select(
-        self, statement: str, access: ReadAccess, tables: Mapping[str, pa.Table] | None = None
+        self, translated: translation.Translation, call: _Call, tables: Mapping[str, pa.Table] | None = None
     ) -> pa.Table:
-        zone, max_read = _zone_name(self.variables["time_zone"]), self.variables["max_read"]
-        options = Options(zone, max_read, "SET max_read = {}", access.permissions, "plain", tables or {})
-        rows, _ = await self._statements.run(statement, options, self.variables["sql_select_limit"])
+        options = Options(
+            zone=_zone_name(self.variables["time_zone"]),
+            zone_option="SET time_zone = '{}'",
+            max_read=self.variables["max_read"],
+            max_read_option="SET max_read = {}",
+            permissions=call.access.permissions,
+            types="plain",
+            tables=tables or {},
+            timeout_seconds=(translated.timeout_ms or self.variables["max_execution_time"] or math.inf) / 1_000,
+            macros=translated.macros,
+        )
+        max_rows = self.variables["sql_select_limit"]
+        rows, _ = await self._statements.run(translated.statement, options, call.reservation, max_rows)
         self._api.counts.rows.labels("sql").inc(len(rows))
         return rows
 
-    async def _select_translated(self, tree: Any, access: ReadAccess) -> pa.Table:
+    async def _select_translated(self, tree: Any, call: _Call) -> pa.Table:
         is_system = any(table.db and table.db.lower() != DATABASE for table in tree.find_all(exp.Table))
-        tables = await self._api.in_thread(lambda: system_tables(self._schemas(access))) if is_system else None
-        return await self._select(await asyncio.to_thread(dialect.to_duckdb, tree), access, tables)
+        tables = await self._api.in_thread(lambda: system_tables(self._schemas(call.access))) if is_system else None
+        translate = translation.to_duckdb if self.variables["sql_dialect"] == "mysql" else translation.rename_tables
+        return await self._select(await self._in_thread(call, lambda: translate(tree)), call, tables)
 
-    async def _show_list(self, show: Any, access: ReadAccess) -> pa.Table:
+    async def _show_list(self, show: Any, call: _Call) -> pa.Table:
         kind, name = show.name.upper(), show.text("target").lower()
         if kind == "VARIABLES":
             pattern = show.text("like").strip("%").lower()
             variables = [(n, v) for n, v in self.variables.list() if pattern in n and v is not None]
             return pa.table({"Variable_name": [n for n, _ in variables], "Value": [str(v) for _, v in variables]})
+        if kind == "WARNINGS":
+            warning = {"Level": "Warning", "Code": int(ErrorCode.UNKNOWN_ERROR)}
+            return pa.Table.from_pylist([warning | {"Message": text} for text in self._previous_warnings], _WARNINGS)
         if kind in _EMPTY_LISTS:
             return pa.schema({"Name": pa.string(), "Value": pa.string()}).empty_table()
         if kind in ("CREATE TABLE", "COLUMNS"):
-            schemas = await self._api.in_thread(self._schemas, access)
+            schemas = await self._api.in_thread(self._schemas, call.access)
             if name not in schemas:
                 raise ApiError("unknown-table", f"there is no table {name[:100]}", hint="SHOW TABLES lists them")
             if kind == "CREATE TABLE":
                 return pa.table({"Table": [name], "Create Table": [create_table(name, schemas[name])]})
-        return await self._select_translated(show_statement_to_info_schema_query(show, DATABASE), access)
+        return await self._select_translated(show_statement_to_info_schema_query(show, DATABASE), call)
 
     def _schemas(self, access: ReadAccess) -> dict[str, pa.Schema]:
         return self._statements.database.schemas(access.permissions)
@@ -209,12 +283,18 @@ class ClientSession(Session):  # type: ignore[misc]
                 # Drivers add modes for writing, and choose how transactions are isolated. Neither applies here.
                 elif kind != "TRANSACTION" and item.this.left.name.lower() != "sql_mode":
                     self._set_variable(item)
-            load_zone(_zone_name(self.variables["time_zone"]))
+            if (zone := _zone_name(self.variables["time_zone"])) is not None:
+                duckdb_zone(zone)
+            self._statements.check_max_read(self.variables["max_read"])
+            if self.variables["sql_dialect"] not in ("mysql", "duckdb"):
+                raise ValueError("sql_dialect must be 'mysql' or 'duckdb'")
+            if self.variables["max_execution_time"] < 0:
+                raise ValueError("max_execution_time must be a number of milliseconds, or 0")
             if any(not self.variables[f"character_set_{use}"].startswith("utf8") for use in ("client", "results")):
                 raise ValueError("the character set must be utf8mb4")
             if any((self.variables[name] or 1) < 1 for name in ("max_read", "sql_select_limit")):
                 raise ValueError("a number of rows must be positive")
-        except (FluvialError, ValueError, KeyError, AttributeError) as error:
+        except (FluvialError, ValueError, TypeError, KeyError, AttributeError) as error:
             for name, value in before.items():
                 self.variables.set(name, value, force=True)
             raise MysqlError(f"cannot set that: {error}", ErrorCode.WRONG_VALUE_FOR_VAR) from None
@@ -228,8 +308,8 @@ class ClientSession(Session):  # type: ignore[misc]
             other._running.cancel()
 
 
-def _zone_name(time_zone: str) -> str:
-    """Return the IANA name of a value of the variable ``time_zone``. Those of offsets have the opposite sign."""
-    if offset := re.fullmatch(r"([+-]\d\d?):00", time_zone):
-        return f"Etc/GMT{-int(offset[1]):+d}" if int(offset[1]) else "UTC"
-    return "UTC" if time_zone.upper() in ("SYSTEM", "UTC") else time_zone
+def _zone_name(time_zone: str) -> str | None:
+    """Return the zone of a value of the variable ``time_zone``; None if the tables of each statement decide."""
+    if offset := re.fullmatch(r"([+-])(\d:\d\d)", time_zone):
+        return f"{offset[1]}0{offset[2]}"
+    return {"SYSTEM": None, "UTC": "UTC"}.get(time_zone.upper(), time_zone)

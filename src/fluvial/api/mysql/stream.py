@@ -4,6 +4,7 @@ That one reads ahead, and so can lose the beginning of a TLS handshake. It also 
 """
 
 import asyncio
+import select
 import socket
 import ssl
 from collections.abc import Iterable
@@ -12,6 +13,8 @@ from mysql_mimic.stream import ConnectionClosed
 
 MAX_REQUEST_BYTES = 1 << 20
 _MAX_PAYLOAD = 0xFFFFFF
+# The other side has closed the connection, even if some of its data is unread. Linux has a separate flag for that.
+_HUNG_UP = getattr(select, "POLLRDHUP", select.POLLHUP)
 
 
 class PacketStream:
@@ -21,6 +24,7 @@ class PacketStream:
         self._socket = connection
         self._timeout_seconds = timeout_seconds
         self._tls: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
+        self.sent_bytes = 0
         self._sequence = 0
         self._unsent = bytearray()
 
@@ -28,6 +32,17 @@ class PacketStream:
     def is_encrypted(self) -> bool:
         """Whether TLS has started."""
         return self._tls is not None
+
+    def check_connected(self) -> None:
+        """Check that the client is still there, without reading or waiting.
+
+        Raises:
+            ConnectionClosed: it has left.
+        """
+        events = select.poll()
+        events.register(self._socket, _HUNG_UP)
+        if events.poll(0) or (self._tls is not None and self._tls[1].is_closing()):
+            raise ConnectionClosed
 
     async def read(self) -> bytes:
         """Return the next payload.
@@ -63,6 +78,7 @@ class PacketStream:
             ConnectionClosed: the client has left, or is too slow.
         """
         data, self._unsent = self._unsent, bytearray()
+        self.sent_bytes += len(data)
         try:
             async with asyncio.timeout(self._timeout_seconds):
                 if self._tls is None:
