@@ -10,7 +10,7 @@ from sqlglot import exp
 from sqlglot.dialects.mysql import MySQL
 from sqlglot.errors import ParseError
 from sqlglot.parsers.mysql import MySQLParser
-from sqlglot.tokens import TokenType
+from sqlglot.tokenizer_core import TokenType
 
 # The key in the ``meta`` of a selected expression that has its text.
 SOURCE_TEXT = "source_text"
