@@ -200,10 +200,6 @@ class CompleteTables:
             self._connection.execute(f"CREATE TABLE {name} AS FROM rows")
         self._connection.execute("PRAGMA disable_optimizer")
 
-    def enable_optimizer(self) -> None:
-        """Return what DuckDB returns by default."""
-        self._connection.execute("PRAGMA enable_optimizer")
-
     def query(self, statement: str, zone: str) -> pa.Table:
         """Return the result of a statement."""
         self._connection.execute(f"SET TimeZone = '{zone}'")

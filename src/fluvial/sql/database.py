@@ -17,7 +17,7 @@ from fluvial.cassandra import connected
 from fluvial.declare.graph import Catalog
 from fluvial.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
 from fluvial.settings import Settings
-from fluvial.sql.demands import Demand, find_demands
+from fluvial.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
 from fluvial.sql.errors import ForbiddenTableError, LimitError, StatementError, TooMuchToReadError, UnknownTableError
 from fluvial.sql.gaps import FilledResultTable
 from fluvial.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
@@ -191,7 +191,8 @@ class Database:
         ddl = options.macros + "".join(_create_table(name, source.schema) for name, source in sources.items())
 
         def plan_in(zone: str) -> dict[str, Demand]:
-            return find_demands(statement, sandbox.plan(statement, duckdb_zone(zone), ddl, deadline), sources)
+            macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
+            return find_demands(statement, sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline), sources)
 
         planned_zone = options.zone or likely_zone(tables)
         demands = plan_in(planned_zone)

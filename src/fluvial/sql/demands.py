@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.sql.conditions import ALWAYS, Alternative, Condition, KeyTest, all_of, any_of, time_between, widen
+from fluvial.sql.conditions import ALWAYS, MAX_MS, Alternative, Condition, KeyTest, all_of, any_of, time_between, widen
 from fluvial.sql.statements import TABLE_FUNCTIONS, Node, located_error, refused_function
 
 # What SHOW TABLES, DESCRIBE and information_schema read.
@@ -31,6 +31,14 @@ _INSTANT = "TIMESTAMP WITH TIME ZONE"
 _TIME_UNITS = {_INSTANT: 1, "TIMESTAMP": 1, "DATE": DAY_MS * 1_000}
 # A local date or time differs from its instant by less than this.
 _LOCAL_SLACK_MS = 2 * DAY_MS
+# DuckDB rewrites a comparison of date_trunc to one of its argument, which is wrong in an hour that repeats. `least` of one
+# value changes nothing, but hides the call from that rule. UTC needs no such macros.
+LOCAL_TIME_MACROS = "".join(
+    f"CREATE TEMPORARY MACRO {name}(unit, moment) AS least(system.main.date_trunc(unit, moment));"
+    for name in ("date_trunc", "datetrunc")
+)
+# By unit, the most days by which date_trunc moves a time back, beyond the slack.
+_TRUNCATED_DAYS = {"second": 0, "minute": 0, "hour": 0, "day": 0, "week": 7, "month": 31, "quarter": 92, "year": 366}
 
 
 class Indexed(Protocol):
@@ -154,11 +162,25 @@ class _Translator:
         constants = [other["value"] for other in others]
         if operand["type"] == "BOUND_REF":
             return self._compare(self.columns[operand["index"]], operator, constants)
-        is_local = operand["type"] == "OPERATOR_CAST" and operand["return_type"]["id"] in ("DATE", "TIMESTAMP")
-        inner = operand["children"][0] if is_local else operand
-        if inner["type"] == "BOUND_REF" and self.columns[inner["index"]] == self.table.time:
-            return any_of(_compare_time(operator, constant, _LOCAL_SLACK_MS) for constant in constants)
-        return ALWAYS
+        if (days := self._count_truncated_days(operand)) is None:
+            return ALWAYS
+        near = any_of(_compare_time(operator, constant, _LOCAL_SLACK_MS) for constant in constants)
+        return tuple(Alternative(each.tests, each.begin, min(each.end + days * DAY_MS, MAX_MS)) for each in near)
+
+    def _count_truncated_days(self, node: Node) -> int | None:
+        """Return by how many days an expression may precede the table's time, besides the slack; None if it is unrelated."""
+        children = node.get("children", [])
+        function = node["qname"]["path"][-1] if node["type"] == "BOUND_FUNCTION" else ""
+        if node["type"] == "BOUND_REF":
+            return 0 if self.columns[node["index"]] == self.table.time else None
+        is_local = node["type"] == "OPERATOR_CAST" and node["return_type"]["id"] in ("DATE", "TIMESTAMP")
+        if is_local or (function == "least" and len(children) == 1):
+            return self._count_truncated_days(children[0])
+        if function != "date_trunc" or children[0]["type"] != "VALUE_CONSTANT":
+            return None
+        unit = str(children[0]["value"].get("value")).lower().removesuffix("s")
+        days = self._count_truncated_days(children[1])
+        return days + _TRUNCATED_DAYS[unit] if days is not None and unit in _TRUNCATED_DAYS else None
 
     def _compare(self, column: str, operator: str, constants: Sequence[Node]) -> Condition:
         """Return the condition that a column compares so with one of some constants."""

@@ -67,8 +67,6 @@ def test_the_long_day_has_25_hours(around_changes, test):
 def test_generated_conditions_select_what_a_full_scan_does(around_changes, zone, day):
     database, rows = around_changes
     complete = CompleteTables(rows)
-    optimized = CompleteTables(rows)
-    optimized.enable_optimizer()
     rng = random.Random(zone + day)
 
     def generate_constant():
@@ -86,10 +84,14 @@ def test_generated_conditions_select_what_a_full_scan_does(around_changes, zone,
     statement = "SELECT epoch(window_start) AS t FROM sensor_hour WHERE {} ORDER BY t"
     for condition in conditions:
         selected = database.query(statement.format(condition), zone=zone)
-        if selected != complete.query(statement.format(condition), zone):
-            # DuckDB itself rewrites a comparison of date_trunc inexactly in a repeated hour, also for a full scan.
-            assert "date_trunc" in condition
-            assert selected == optimized.query(statement.format(condition), zone), condition
+        assert selected == complete.query(statement.format(condition), zone), condition
+
+
+@pytest.mark.parametrize("unit", ["hour", "day", "month"])
+def test_a_condition_on_a_local_period_limits_what_is_read(database, store, unit):
+    database.query(f"FROM sensor_minute WHERE date_trunc('{unit}', window_start) = '2026-01-01'", zone="Europe/Berlin")
+
+    assert [partition for partition in store.partitions if partition[-1] > date(2026, 2, 5)] == []
 
 
 async def test_a_daily_table_has_its_own_dates_over_http(database, store):
