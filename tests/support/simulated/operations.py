@@ -159,12 +159,16 @@ class OperatedDeployment(SimulatedDeployment):
         def erase() -> None:
             erasure = Erasure(self.settings, self.catalog, "sensor_id", ERASED_SENSOR)
             erasure.find()
-            blocking.sleep(self._draw_pause())  # it asks for a confirmation
+            self.wait_for_confirmation()
             erasure.erase()
 
         await asyncio.sleep(self._draw_pause())
         await self.run_command("erase", erase)
         self._is_erased = True
+
+    def wait_for_confirmation(self) -> None:
+        """Block `fluvial erase` between its search and the deletion."""
+        blocking.sleep(self._draw_pause())
 
     # --- checks
 
