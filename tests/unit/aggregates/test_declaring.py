@@ -210,6 +210,7 @@ def test_fingerprint_follows_the_code_and_the_arguments(tmp_path: Path) -> None:
     assert len({pipeline_fingerprint(pipeline_of({"a": other}), 0).digest for other in others}) == 6
 
 
+@pytest.mark.slow
 def test_changed_constant_is_not_taken_from_the_cache(tmp_path: Path) -> None:
     assert result_of(own_pipeline(tmp_path), tmp_path) == 20
     assert result_of(own_pipeline(tmp_path, "FACTOR = 2", "FACTOR = 3"), tmp_path) == 30

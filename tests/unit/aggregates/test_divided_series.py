@@ -98,6 +98,7 @@ def test_series_fields_must_be_fields(names: Any, message: str) -> None:
         plan(Increase("value", series_fields=names))
 
 
+@pytest.mark.slow
 def test_documented_rollup_divides_the_consumption(tmp_path: Path) -> None:
     path = tmp_path / "example.py"
     path.write_text(re.findall(r"## Tariffs and shifts.*?```python\n(.*?)```", PAGE.read_text(), re.DOTALL)[0])

@@ -5,6 +5,8 @@ import runpy
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from fluvial import Pipeline, Tumbling, testing
 
 PAGE = Path(__file__).parents[3] / "docs" / "aggregates.md"
@@ -24,6 +26,7 @@ def events_of(readings: list[tuple[str, str, int, float]]) -> list[dict[str, Any
     ]
 
 
+@pytest.mark.slow
 def test_site_hour_has_the_consumption_and_the_mean_of_all_readings(tmp_path: Path) -> None:
     readings = [("a", "energy", 1, 100.0), ("a", "power", 2, 1.0), ("a", "power", 3, 2.0), ("b", "power", 4, 9.0)]
     events = events_of([*readings, ("a", "energy", 20, 107.0)])

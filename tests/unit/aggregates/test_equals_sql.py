@@ -139,6 +139,7 @@ def assert_equal(rows: list[dict[str, Any]], expected: list[dict[str, Any]], err
 
 @pytest.mark.parametrize("seed", split_seeds(range(3), default=1))
 @pytest.mark.parametrize("kind", WINDOWS)
+@pytest.mark.slow
 def test_rows_equal_sql(kind: str, seed: int) -> None:
     window, windows_sql = WINDOWS[kind]
     step_ms = 5_000_000 if kind == "calendar" else 30

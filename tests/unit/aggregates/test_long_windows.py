@@ -31,6 +31,7 @@ MONTHS = Pipeline(
 )
 
 
+@pytest.mark.slow
 def test_state_does_not_grow_with_the_readings_of_a_month() -> None:
     aggregation, sizes = Aggregation(MONTHS, partition=0), []
     events = measures(1, 28 * 1_000, step_ms=DAY_MS // 1_000, disorder=0)

@@ -98,6 +98,7 @@ async def test_columns_format_contains_keys_without_rows(http: httpx.AsyncClient
 
 @pytest.mark.parametrize("order", ["oldest", "newest"])
 @pytest.mark.parametrize("limit", [1, 3, 7, 40, 59, 60])
+@pytest.mark.slow
 async def test_pages_contain_each_row_once(http: httpx.AsyncClient, order: str, limit: int) -> None:
     question = asked(["s1", "s2"], order=order)
     whole = (await http.get(ROWS, params={**question, "limit": 200})).json()["rows"]

@@ -77,6 +77,7 @@ def read(directory: Path, start: int = 0, end: int | None = None) -> list[tuple[
     start=st.integers(0, 20),
     width=st.integers(0, 20),
 )
+@pytest.mark.slow
 def test_written_records_are_read_back(
     tmp_path_factory: pytest.TempPathFactory,
     batches: list[tuple[list[tuple[int, bytes | None, bytes | None, list[tuple[str, bytes | None]]]], int]],

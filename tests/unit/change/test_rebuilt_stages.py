@@ -97,6 +97,7 @@ def test_a_rebuilt_pipeline_starts_again_in_its_generation_while_the_others_cont
         stage_of(stages).restore(snapshot_of(stage))
 
 
+@pytest.mark.slow
 def test_windows_before_the_horizon_get_no_rows_and_no_alerts_but_later_history_does() -> None:
     stages = Stages(Declaration((FINE,), alerts=RULE))
     stage = stage_of(stages, fine=rebuild_from(12, 23, horizon=Horizon(11 * MINUTE, 15 * MINUTE)))

@@ -18,6 +18,7 @@ def _commands() -> list[str]:
 
 
 @pytest.mark.parametrize("name", sorted(_commands()))
+@pytest.mark.slow
 def test_help_of_every_command_has_an_example(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as e:
         main([*name.split(), "--help"])

@@ -61,6 +61,7 @@ def test_rekeyed_records_have_their_origin() -> None:
 @pytest.mark.parametrize("topic", [t.name for t in CATALOG.topics if t.role in ("events", "rekeyed", "results")])
 @settings(max_examples=5)
 @given(data=st.data())
+@pytest.mark.slow
 def test_declared_topic_can_be_encoded_and_decoded_in_columns(topic: str, data: st.DataObject) -> None:
     schema = CATALOG.schema_of(topic)
     plain = without_logical_types(schema)

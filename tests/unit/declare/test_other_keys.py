@@ -3,6 +3,8 @@
 import json
 from dataclasses import replace
 
+import pytest
+
 from fluvial import Pipeline, Tumbling
 from fluvial.api.live import LiveRowEncoder
 from fluvial.avro.encoder import Encoder
@@ -39,6 +41,7 @@ def test_the_gateway_publishes_an_integer_key_as_its_digits():
     assert validator.from_objects(events, END).keys.tolist() == [b"-1", b"12", b"0"]
 
 
+@pytest.mark.slow
 def test_files_can_be_imported_into_a_topic_with_an_integer_key(tmp_path):
     (tmp_path / "floors.py").write_text(BY_FLOOR)
     (tmp_path / "floors.csv").write_text(

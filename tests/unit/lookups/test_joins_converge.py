@@ -87,6 +87,7 @@ def test_keys_from_a_lookup(window: str, seed: int) -> None:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.slow
 def test_filters_computed_fields_and_several_lookups_on_any_field(seed: int) -> None:
     zones = ZONES.on("zone")
     pipelines = [

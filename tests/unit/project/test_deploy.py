@@ -74,6 +74,7 @@ SCALED = {"enabled": True, "lag": 2_000_000, "authentication": "kafka-login"}
         },
     ],
 )
+@pytest.mark.slow
 def test_chart_renders_valid_objects(values: dict[str, Any], tmp_path: Path) -> None:
     kubernetes_validate = pytest.importorskip("kubernetes_validate")
     objects = render(tmp_path, values)

@@ -7,6 +7,8 @@ from graphlib import TopologicalSorter
 from importlib.util import resolve_name
 from pathlib import Path
 
+import pytest
+
 import fluvial
 
 # From the top. What all may use is last; its parts may import one another, without cycles.
@@ -107,12 +109,14 @@ def test_modules_import_lower_layers_only() -> None:
     assert wrong == []
 
 
+@pytest.mark.slow
 def test_no_imports_form_a_cycle() -> None:
     found = modules()
     graph = {module: imports(path, when_imported=True) & found.keys() - {module} for module, path in found.items()}
     assert len(list(TopologicalSorter(graph).static_order())) == len(found)
 
 
+@pytest.mark.slow
 def test_no_module_is_imported_by_the_name_of_its_top_folder() -> None:
     for path in modules().values():
         assert not {m for m in imports(path) if m.split(".")[0] in FOLDERS}, path

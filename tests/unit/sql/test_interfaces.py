@@ -148,6 +148,7 @@ def commands(database, monkeypatch, tmp_path):
     return Commands(environment(Settings()), tmp_path)
 
 
+@pytest.mark.slow
 def test_the_command_has_the_formats_of_query(commands):
     days = "SELECT window_start, used FROM meter_day ORDER BY 1 LIMIT 1"
     assert commands.run("sql", days).out == "window_start               used\n2026-03-27T00:00:00+01:00     1\n"

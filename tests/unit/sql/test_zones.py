@@ -116,6 +116,7 @@ def test_a_calendar_table_that_only_supplies_keys_does_not_change_the_zone(datab
     assert database.query(statement.format(rest)) == database.query(statement.format("WHERE"))
 
 
+@pytest.mark.slow
 def test_calendars_in_different_zones_need_a_choice(store, monkeypatch):
     with memory_database(store) as database:
         tables = database._find_tables()

@@ -74,6 +74,7 @@ def process(stages: Stages, log: list[PlainRecord], rng: random.Random | None) -
 
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
+@pytest.mark.slow
 def test_the_state_does_not_grow_with_keys_that_never_return(window):
     stages = Stages(Declaration((replace(MINUTES, window=window, early_ms=0),)))
     log = stages.log_of(READINGS.name, [reading(10_000 + number, number * 10_000) for number in range(2_400)])
@@ -96,6 +97,7 @@ def test_the_record_keys_of_ticks_are_forgotten_too():
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
 def test_rows_are_those_of_a_worker_that_forgets_nothing(window, seed, monkeypatch):
     stages = Stages(Declaration((replace(MINUTES, window=window, early_ms=0),)))
     log = stages.log_of(READINGS.name, churn(seed))
@@ -107,6 +109,7 @@ def test_rows_are_those_of_a_worker_that_forgets_nothing(window, seed, monkeypat
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
 def test_the_copies_for_a_rollup_do_not_depend_on_batches_and_restarts(seed):
     stages = Stages(Declaration((MINUTES, TOTALS)))
     log = stages.log_of(READINGS.name, churn(seed))
@@ -116,6 +119,7 @@ def test_the_copies_for_a_rollup_do_not_depend_on_batches_and_restarts(seed):
 
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
+@pytest.mark.slow
 def test_repairs_find_the_events_of_forgotten_keys(window):
     declaration = Declaration((replace(MINUTES, window=window, early_ms=0),))
     worker, rng = SteppedWorker(declaration), random.Random(1)

@@ -126,6 +126,7 @@ def test_rollups_get_no_previews_whose_rows_could_stay_without_a_final_one(rollu
 
 
 @pytest.mark.parametrize("seed", split_seeds(range(3), default=1))
+@pytest.mark.slow
 def test_open_rows_have_all_events_despite_disorder_and_failures(seed: int, tmp_path: Path) -> None:
     aggregates = {"n": Count(), "mean": Mean("temperature"), "levels": Distinct("humidity"), "used": Increase("total")}
     minutes = Pipeline(

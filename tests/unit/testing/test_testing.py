@@ -86,6 +86,7 @@ def test_a_declaration_of_several_topics_needs_the_name_of_one() -> None:
         run(DECLARATION, [])
 
 
+@pytest.mark.slow
 def test_rows_are_correct_after_simulated_failures(declaration: Declaration) -> None:
     events = [order(NINE + timedelta(minutes=3 * i), i / 10, order_id=str(i % 70)) for i in range(80)]
     logs = [simulate(declaration, events, seed=seed, until="2026-03-04") for seed in range(1, 5)]

@@ -52,6 +52,7 @@ def sums(name: str, window: Window, key: str = "sensor_id") -> Pipeline:
         ("America/New_York", "1960-10-30"),
     ],
 )
+@pytest.mark.slow
 def test_calendar_tables_equal_sql(zone: str, around: str) -> None:
     middle = datetime.fromisoformat(around).replace(tzinfo=UTC)
     events = readings(middle, days=10, seed=len(zone))

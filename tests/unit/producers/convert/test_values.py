@@ -207,6 +207,7 @@ ARRANGEMENTS = {
 
 @pytest.mark.parametrize("block", [40, 1 << 20])
 @pytest.mark.parametrize("arrangement", ARRANGEMENTS)
+@pytest.mark.slow
 def test_json_objects_are_found_in_any_arrangement(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, arrangement: str, block: int
 ) -> None:

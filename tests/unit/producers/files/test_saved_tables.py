@@ -19,6 +19,7 @@ from typing import Any
 import fastavro
 import pyarrow as pa
 import pyarrow.parquet as pq
+import pytest
 import zstandard
 from hypothesis import given
 from hypothesis import strategies as st
@@ -217,6 +218,7 @@ def test_suggestion_gives_the_original_readings_or_there_is_none(seed: int) -> N
     assert not suggested or original in suggested
 
 
+@pytest.mark.slow
 def test_most_tables_get_exactly_one_suggestion() -> None:
     """Otherwise an import that suggests nothing, or everything, would have the property above."""
     results = [suggested_readings(seed) for seed in range(10)]

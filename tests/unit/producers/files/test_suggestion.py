@@ -85,6 +85,7 @@ from support.import_command import T0, T1, T2, ImportCommand
         ),
     ],
 )  # fmt: skip
+@pytest.mark.slow
 def test_suggested_command_imports_the_file(
     command: ImportCommand, name: str, text: str, options: str, events: int
 ) -> None:
@@ -134,6 +135,7 @@ def test_suggestion_repeats_the_options_of_the_user(command: ImportCommand) -> N
         ),
     ],
 )
+@pytest.mark.slow
 def test_alternatives_are_shown_if_the_data_do_not_decide(
     command: ImportCommand, text: str, conditions: list[str]
 ) -> None:

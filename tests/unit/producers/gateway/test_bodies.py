@@ -36,6 +36,7 @@ def avro(event: dict[str, Any]) -> bytes:
     return out.getvalue()
 
 
+@pytest.mark.slow
 def test_all_formats_give_the_same_events() -> None:
     events = [reading(sensor_id=f"s{i}", value=float(i)) for i in range(3)]
     cloud = [{"specversion": "1.0", "id": str(i), "source": "x", "type": "t", "data": e} for i, e in enumerate(events)]

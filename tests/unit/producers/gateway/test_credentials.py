@@ -41,6 +41,7 @@ async def status_codes(served: Endpoints, credential: str, topic: str = "iot.rea
     return status, "OK"
 
 
+@pytest.mark.slow
 async def test_key_is_valid_until_revoked_and_damaged_key_file_allows_no_access(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -23,6 +23,7 @@ def pipelines_in(checkpoint: Path) -> list[str]:
     ("checkpoint", "name"),
     [pytest.param(path, name, id=f"{path.stem}-{name}") for path in CHECKPOINTS for name in pipelines_in(path)],
 )
+@pytest.mark.slow
 def test_results_continue_from_a_released_checkpoint(name: str, checkpoint: Path) -> None:
     pipeline, log = PIPELINES[name], records(PIPELINES[name])
     upstream = 2 if pipeline.upstream else 0

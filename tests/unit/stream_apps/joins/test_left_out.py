@@ -72,6 +72,7 @@ def test_a_late_payment_is_not_called_unmatched():
 
 
 @pytest.mark.parametrize("before_ms", [0, 20 * MINUTE])
+@pytest.mark.slow
 def test_counts_equal_a_comparison_of_all_pairs_despite_restarts(before_ms):
     orders, payments = joins.random_events(random.Random(before_ms), 80, HOUR)
     worker = SteppedWorker(declare(replace(STORE_HOUR, source=replace(PAID, before=before_ms))))
