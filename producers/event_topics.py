@@ -7,9 +7,9 @@ from typing import Any, Literal
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import SHIPPED_TOPICS
+from fluvial.plan.graph import Catalog
 from fluvial.producers.files.source_files import ImportFileError
 
 Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "unsupported"]

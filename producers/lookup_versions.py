@@ -6,16 +6,16 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columns import longs, repeat_text
-from fluvial.declare.graph import Catalog
-from fluvial.declare.lookup_plans import version_schema
+from fluvial.columnar.columns import longs, repeat_text
+from fluvial.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.engine.hashing import joined
 from fluvial.engine.keys import as_key_text
+from fluvial.plan.graph import Catalog
+from fluvial.plan.lookup_plans import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, pseudonym_keys
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
 from fluvial.settings import GatewaySettings
 
 # The start of the year 9999.

@@ -31,15 +31,15 @@ import structlog
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import OffsetSpec
 
-from fluvial import metrics
-from fluvial.arrow_columns import spans_from_arrow, spans_to_arrow
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import EARLIEST_MS, I64, Spans
 from fluvial.declare.durations import HOUR_MS
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import event_topics_of, lineage
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import LabelledCounter, MetricFamily
 from fluvial.errors import PublishError
-from fluvial.metrics import LabelledCounter, MetricFamily
-from fluvial.records import EARLIEST_MS, I64, Spans
+from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client
 from fluvial.transport.offsets import list_offsets

@@ -13,12 +13,14 @@ from typing import Any, TypeVar
 import numpy as np
 from faust.types import TP
 
-from fluvial import failpoints
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import RegistryUnavailableError
 from fluvial.cassandra import CassandraError, close, require_answer
+from fluvial.columnar.records import I64, RecordColumns, RowError, Spans
+from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.errors import FluvialError, SinkError
-from fluvial.records import I64, RecordColumns, RowError, Spans
+from fluvial.parsing.timestamps import readable_utc
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.deletions import deletion_batches, prepare_delete
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches, writable_rows
@@ -27,8 +29,6 @@ from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import TableTarget, prepare_insert, replica_owner, require_expiry
 from fluvial.sinks.waiting_batches import WaitingBatches, slices_by_key
 from fluvial.sinks.writer import CassandraWriter, Urgency
-from fluvial.timestamps import readable_utc
-from fluvial.traces import NO_TRACING, Tracer
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.deletions import is_deletion

@@ -8,8 +8,8 @@ import numpy as np
 from cassandra import InvalidRequest
 from cassandra.metadata import protect_name
 
+from fluvial.columnar.records import I64, Column
 from fluvial.errors import SinkError
-from fluvial.records import I64, Column
 from fluvial.sinks.rows import (
     BATCH_BYTES,
     InsertPlan,

@@ -11,10 +11,10 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columns import read_only
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.compiling import kernel, load_word, non_negative, store_word
 from fluvial.errors import SinkError
-from fluvial.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

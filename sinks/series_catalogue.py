@@ -22,11 +22,12 @@ from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS, connected, prepare_cached
-from fluvial.columns import longs, repeat_text, spans_from_strings
+from fluvial.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import I64, Column, Longs, Mask, Spans
+from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryError, QueryTable, describe_table, describe_tables
 from fluvial.query.plan import key_text
 from fluvial.query.tables import CATALOGUE, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
-from fluvial.records import I64, Column, Longs, Mask, Spans
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import (
     MAX_TIME_MS,
@@ -50,7 +51,6 @@ from fluvial.sinks.scans import (
 )
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.timestamps import ms_from_datetime
 
 log = logging.getLogger(__name__)
 

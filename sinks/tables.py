@@ -13,10 +13,10 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.metadata import protect_name
 from cassandra.policies import HostDistance
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import I64, Column, Doubles, Longs, Spans
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
-from fluvial.records import I64, Column, Doubles, Longs, Spans
 from fluvial.sinks.flow_control import EXPIRY_HINT
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets
 

@@ -15,10 +15,10 @@ from typing import Any
 
 from cassandra.cluster import Session
 
-from fluvial import metrics
+from fluvial.columnar.records import RowError
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import ArrayHistogram
 from fluvial.errors import SinkError
-from fluvial.metrics import ArrayHistogram
-from fluvial.records import RowError
 from fluvial.sinks.bursts import BatchRequest, BurstSender
 from fluvial.sinks.flow_control import (
     AdaptiveLimit,

@@ -7,12 +7,12 @@ import numpy as np
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import ColumnSpec, DatumWriter
-from fluvial.columns import double_lists, doubles, longs, repeat_text, string_lists
+from fluvial.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
+from fluvial.columnar.records import Column, Spans
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import TopicPlan
 from fluvial.engine.keys import record_keys
-from fluvial.records import Column, Spans
+from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord

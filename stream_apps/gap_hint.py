@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 
 from faust.types import TP
 
-from fluvial.timestamps import readable_utc
+from fluvial.parsing.timestamps import readable_utc
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.gaps import Gap
 

@@ -4,8 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from fluvial.declare.plans import TopicPlan
-from fluvial.records import Column, EventColumns, RecordColumns, Spans
+from fluvial.columnar.records import Column, EventColumns, RecordColumns, Spans
+from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.selection import find_unusable
 from fluvial.stream_apps.validation import AHEAD_OF_TIME
 

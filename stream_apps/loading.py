@@ -10,12 +10,12 @@ from functools import cache
 from pathlib import Path
 from types import ModuleType
 
-from fluvial.declare.fingerprints import digest_of
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
-from fluvial.declare.record_keys import IsDeployed
 from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.errors import FluvialError, PipelineError, SettingsError
+from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.graph import Catalog
+from fluvial.plan.record_keys import IsDeployed
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
 
@@ -28,7 +28,7 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
     """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
     Each of these defines a `Declaration` named ``DECLARATION``. The registry is only contacted in the case that
-    `fluvial.declare.record_keys` describes.
+    `fluvial.plan.record_keys` describes.
 
     Raises:
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.

@@ -1,6 +1,6 @@
 """Counts the events that are not in the partition of their key, as Kafka's Java client and fluvial's producers choose it.
 
-Such events are harmless as long as all producers agree, so a worker only counts them. `fluvial.audit.split_keys` finds out
+Such events are harmless as long as all producers agree, so a worker only counts them. `fluvial.verify.audit.split_keys` finds out
 whether a key has events in several partitions, and takes the times to replay from these counts.
 """
 
@@ -10,14 +10,14 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columns import read_only
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.records import I64, U8, Spans
 from fluvial.compiling import inlined, kernel, load_word
-from fluvial.declare.graph import Catalog
-from fluvial.declare.plans import TopicPlan
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT
 from fluvial.engine.windows import StageBatch
-from fluvial.records import I64, U8, Spans
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import TopicPlan
 from fluvial.transport.partitioner import murmur2_at
 
 # The value of a checkpoint's manifest that has a `Placement`.

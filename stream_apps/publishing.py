@@ -3,8 +3,8 @@
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
+from fluvial.diagnostics.traces import TraceSpan
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords
-from fluvial.traces import TraceSpan
 from fluvial.transport.app import BatchApp
 from fluvial.transport.publisher import Delivery, Publisher, publish_traced
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import numpy as np
 
+from fluvial.columnar.records import Column, Longs, Mask, Spans, take
 from fluvial.declare.pipelines import Pipeline, Rekey
-from fluvial.declare.plans import TopicPlan
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
-from fluvial.records import Column, Longs, Mask, Spans, take
+from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.transport.deployment import APPLY_HINT, Deployment, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets

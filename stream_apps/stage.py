@@ -6,28 +6,28 @@ from typing import Any, Protocol, TypeVar
 
 import numpy as np
 
-from fluvial.declare.descriptions import describe_pipeline
+from fluvial.columnar.records import I64, EventColumns, RecordColumns, RowError, before_offset
 from fluvial.declare.pipelines import Pipeline, Rekey
-from fluvial.declare.plans import TopicPlan
 from fluvial.engine.layout import EVENT, FOREVER, NO_TIME
 from fluvial.engine.snapshots import SnapshotBuffer
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.errors import CheckpointError
-from fluvial.records import I64, EventColumns, RecordColumns, RowError, before_offset
-from fluvial.stream_apps.joins.inputs import JoinInput
-from fluvial.stream_apps.joins.operator import JoinOperator
-from fluvial.stream_apps.joins.pending import JoinRepairs
-from fluvial.stream_apps.operators.alerts import AlertOperator
-from fluvial.stream_apps.operators.lookup_table import LookupTable
-from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
+from fluvial.plan.descriptions import describe_pipeline
+from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.operators.alerts.operator import AlertOperator
+from fluvial.stream_apps.operators.copy.repartition import EventRepartition, RowRepartition
+from fluvial.stream_apps.operators.join.inputs import JoinInput
+from fluvial.stream_apps.operators.join.operator import JoinOperator
+from fluvial.stream_apps.operators.join.pending import JoinRepairs
+from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, StageOutput
-from fluvial.stream_apps.operators.repartition import EventRepartition, RowRepartition
-from fluvial.stream_apps.operators.windows import RepeatingWindowOperator, WindowOperator
+from fluvial.stream_apps.operators.windows.operator import RepeatingWindowOperator, WindowOperator
+from fluvial.stream_apps.operators.windows.silent_keys import closing_ticks, is_closed_by_ticks, overtaken_ticks
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of
 from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.repair.state import RepairState
-from fluvial.stream_apps.silent_keys import closing_ticks, is_closed_by_ticks, overtaken_ticks
 from fluvial.stream_apps.validation import Rejection, take_batch, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, Deployment

@@ -4,11 +4,21 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from fluvial.columnar.records import (
+    EARLIEST_MS,
+    I64,
+    Doubles,
+    EventColumns,
+    Mask,
+    RecordColumns,
+    RowError,
+    is_null,
+    take,
+)
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import TopicPlan
 from fluvial.engine.layout import EVENT, KEYED_TICK, PARTITION_TICK
 from fluvial.engine.windows import StageBatch
-from fluvial.records import EARLIEST_MS, I64, Doubles, EventColumns, Mask, RecordColumns, RowError, is_null, take
+from fluvial.plan.plans import TopicPlan
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
 
 AHEAD_OF_TIME = "AheadOfTime"

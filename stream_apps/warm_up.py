@@ -19,22 +19,22 @@ from fluvial.aggregates.named import NamedAggregates, state_column
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
-from fluvial.columns import repeat_text, spans_from_strings
+from fluvial.columnar.columns import repeat_text, spans_from_strings
+from fluvial.columnar.records import RecordColumns
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import TopicPlan
 from fluvial.declare.windows import Tumbling
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.layout import CLOSE, ROW, STEP
 from fluvial.engine.snapshots import arrays_of, blocks_of
 from fluvial.engine.tape import Tape
 from fluvial.errors import SchemaError
-from fluvial.records import RecordColumns
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
-from fluvial.stream_apps.joins.matching import join_events, left_events, right_events
-from fluvial.stream_apps.operators.repartition import copy_events
+from fluvial.stream_apps.operators.copy.repartition import copy_events
+from fluvial.stream_apps.operators.join.matching import join_events, left_events, right_events
 from fluvial.stream_apps.placement import Partitioning, key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit

@@ -11,37 +11,37 @@ from typing import Any
 
 from faust.types import TP
 
-from fluvial import failpoints
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import RegistryUnavailableError
-from fluvial.declare.plans import TopicPlan
+from fluvial.columnar.records import Longs, RecordColumns
+from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.errors import FluvialError, PublishError
-from fluvial.records import Longs, RecordColumns
+from fluvial.plan.plans import TopicPlan
 from fluvial.settings import KafkaSettings, WorkerSettings
-from fluvial.stream_apps.alert_corrections.evaluation import AlertHistory
-from fluvial.stream_apps.alert_corrections.service import AlertCorrector
-from fluvial.stream_apps.catch_up import CatchUpReader
-from fluvial.stream_apps.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
 from fluvial.stream_apps.gap_hint import gap_hint
-from fluvial.stream_apps.joins.pacing import PACING_SECONDS, JoinPacer
-from fluvial.stream_apps.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
-from fluvial.stream_apps.lookup_marks import LookupMarker
-from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
+from fluvial.stream_apps.operators.alerts.corrections.service import AlertCorrector
+from fluvial.stream_apps.operators.join.pacing import PACING_SECONDS, JoinPacer
+from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.placement import Partitioning
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
 from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder
 from fluvial.stream_apps.repair.service import RepairHost, RepairLog, RepairService
-from fluvial.stream_apps.silent_keys import is_closed_by_ticks
-from fluvial.stream_apps.split_watch import FindSplitKeys, SplitWatch
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.topic_guard import CHECK_SECONDS, TopicGuard, require_same_shape
+from fluvial.stream_apps.tasks.catch_up import CatchUpReader
+from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
+from fluvial.stream_apps.tasks.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
+from fluvial.stream_apps.tasks.lookup_marks import LookupMarker
+from fluvial.stream_apps.tasks.split_watch import FindSplitKeys, SplitWatch
+from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard, require_same_shape
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.transport.admin import RIGHTS_HINT, TopicShape
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients

@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 
 from faust.types import TP
 
-from fluvial import metrics
-from fluvial.metrics import ArrayHistogram, LabelledCounter, MetricFamily
-from fluvial.records import Longs, Spans
-from fluvial.stream_apps.alert_corrections.service import pending_corrections
+from fluvial.columnar.records import Longs, Spans
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
+from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.corrections import Correction
 from fluvial.stream_apps.stage import PartitionStage

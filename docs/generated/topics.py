@@ -8,8 +8,8 @@ from typing import Any
 from fluvial.avro.schema import SCHEMA_DIR, load_schema
 from fluvial.declare.alert_rules import AlertRule, Silence
 from fluvial.declare.durations import format_duration
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 
 from . import NOTE, cell

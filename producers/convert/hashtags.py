@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow_columns import spans_to_arrow
-from fluvial.columns import string_lists
-from fluvial.records import Column, StringLists
+from fluvial.columnar.arrow_columns import spans_to_arrow
+from fluvial.columnar.columns import string_lists
+from fluvial.columnar.records import Column, StringLists
 
 HASHTAGS = "hashtags"
 

@@ -15,8 +15,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow_columns import spans_to_arrow
-from fluvial.columns import read_only, spans_from_strings
+from fluvial.columnar.arrow_columns import spans_to_arrow
+from fluvial.columnar.columns import read_only, spans_from_strings
+from fluvial.columnar.records import F64, I64, U8, Longs, Mask, Spans
 from fluvial.producers.convert.time_formats import (
     AMBIGUOUS_DATE,
     AUTO,
@@ -42,7 +43,6 @@ from fluvial.producers.convert.time_parser import (
     plausible_epochs,
 )
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.records import F64, I64, U8, Longs, Mask, Spans
 
 EpochUnit = Literal["auto", "s", "ms", "us", "ns"]
 POWERS: dict[str, int] = {"auto": BY_SIZE, "s": SECONDS, "ms": MILLIS, "us": MICROS, "ns": NANOS}

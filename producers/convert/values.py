@@ -17,13 +17,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow_columns import spans_from_arrow
-from fluvial.columns import concat_spans, spans_from_strings
+from fluvial.columnar.arrow_columns import spans_from_arrow
+from fluvial.columnar.columns import concat_spans, spans_from_strings
+from fluvial.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists, is_null
 from fluvial.producers.convert.times import TimeRules, times_from_arrow, times_from_text
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ENCODING_HINT, NOT_UTF8
-from fluvial.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists, is_null
 
 DecimalSeparator = Literal[".", ","]
 DECIMAL_HINT = "for numbers such as 12,5 use --decimal ,; for 1,234.5 use --decimal ."

@@ -11,10 +11,10 @@ from fluvial.avro.decode_kernel import FRAME, NO_VALUE
 from fluvial.avro.header_ids import WriterSchemas
 from fluvial.avro.schema import SchemaSource, UnknownSchemaError, writer_schema
 from fluvial.avro.transcoder import StructureCheck
+from fluvial.columnar.records import RecordColumns, RowError, Spans
 from fluvial.errors import SchemaError
 from fluvial.producers.external.cells import DECODE
 from fluvial.producers.external.logical_types import LogicalType, find_logical_type
-from fluvial.records import RecordColumns, RowError, Spans
 
 # fastavro's readers are global. Under a name of its own, this one leaves other users of fastavro alone.
 _OWN_TYPE = "fluvial-connect"

@@ -8,11 +8,12 @@ import numpy as np
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.columns import repeat_text
+from fluvial.columnar.columns import repeat_text
+from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.declare.external import METRIC, UNIT, VALUE, Format
-from fluvial.declare.graph import Catalog
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
 from fluvial.engine.keys import as_key_text
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.mapping import PayloadError, PayloadMapping
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
@@ -24,7 +25,6 @@ from fluvial.producers.external.json_format import JsonFormat, JsonScanner
 from fluvial.producers.external.logical_types import decode_paths
 from fluvial.producers.files.record_paths import explode
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
-from fluvial.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.settings import Settings
 from fluvial.transport.dead_letters import DeadLetter, dead_letters
 

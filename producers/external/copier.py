@@ -16,8 +16,8 @@ from typing import NoReturn
 import numpy as np
 from aiokafka.errors import TopicAuthorizationFailedError
 
-from fluvial import failpoints
 from fluvial.avro.schema import DatumWriter, RegistryUnavailableError
+from fluvial.diagnostics import failpoints
 from fluvial.errors import (
     CorruptRecordBatchError,
     DeadLetterLimitError,

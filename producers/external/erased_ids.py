@@ -17,11 +17,11 @@ import numpy as np
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import OffsetSpec
 
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
 from fluvial.errors import TransportError
+from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_fields
-from fluvial.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_shapes
 from fluvial.transport.erased import ERASED_TOPIC, existing_topics

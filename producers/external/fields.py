@@ -8,7 +8,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow import UTC_MS, spans_to_binary
+from fluvial.columnar.arrow import UTC_MS, spans_to_binary
+from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
@@ -21,7 +22,6 @@ from fluvial.producers.external.json_scanner import LIST, NESTED_LIST, OBJECT
 from fluvial.producers.external.logical_types import DECIMAL, NAMES, EncodedTime, LogicalType
 from fluvial.producers.files.rejections import InvalidRows, quoted
 from fluvial.producers.gateway.validation import MAX_KEY_BYTES
-from fluvial.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.transport.record_batches import header_values
 
 VALIDATE = "validate"

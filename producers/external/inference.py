@@ -10,7 +10,8 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import RecordColumns
 from fluvial.declare.external import KEY, TIMESTAMP, External, Format
 from fluvial.declare.topics import Topic
 from fluvial.producers.convert.time_formats import AUTO
@@ -23,7 +24,6 @@ from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
 from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.records import RecordColumns
 
 Kind = Literal["string", "long", "double", "boolean", "time", "strings", "doubles"]
 

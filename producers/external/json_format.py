@@ -8,7 +8,8 @@ from typing import Any
 import numpy as np
 
 from fluvial.avro.decode_kernel import FRAME
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import RecordColumns, RowError, Spans
 from fluvial.producers.external.cells import DECODE, Cells, WrittenNumber, cells_of_documents
 from fluvial.producers.external.json_scanner import MAX_DEPTH, NO_PATH, PathTree, ScanMemory, ScanOutput, scan_records
 from fluvial.producers.external.json_schemas import (
@@ -18,7 +19,6 @@ from fluvial.producers.external.json_schemas import (
     TypedSchemas,
     decode_logical_types,
 )
-from fluvial.records import RecordColumns, RowError, Spans
 
 NOT_JSON = "NotJson"
 # Python's producers write NaN and Infinity, which JSON lacks. They only matter in a field that is read.

@@ -6,9 +6,9 @@ which no token contains, so the functions need not check for its end.
 
 from typing import NamedTuple
 
+from fluvial.columnar.records import I64, U8, Mask
 from fluvial.compiling import inlined, kernel, non_negative
 from fluvial.producers.gateway.json_scanner import OTHER, scan_scalar, scan_text
-from fluvial.records import I64, U8, Mask
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

@@ -3,8 +3,8 @@
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-from fluvial import metrics
-from fluvial.metrics import MetricFamily
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.names import letter_topic
 from fluvial.producers.external.time_order import Portion

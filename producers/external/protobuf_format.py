@@ -11,11 +11,11 @@ from google.protobuf.message import DecodeError
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.avro.schema import UnknownSchemaError
+from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.errors import SchemaError
 from fluvial.producers.external.cells import DECODE, CompositeValue
 from fluvial.producers.external.logical_types import EncodedTime, decode_decimal
 from fluvial.producers.external.protobuf_schemas import compile_schema, require_compiler
-from fluvial.records import RecordColumns, RowError
 from fluvial.transport.record_batches import header_values
 
 # Returns the text of a schema, and those of its imports by file name.

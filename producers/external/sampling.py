@@ -13,9 +13,9 @@ from confluent_kafka.admin import ConfigResource
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.avro.schema import UnknownSchemaError
+from fluvial.columnar.records import RecordColumns, before_offset
 from fluvial.declare.external import Format
 from fluvial.errors import FluvialError
-from fluvial.records import RecordColumns, before_offset
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import ANSWER_SECONDS, admin_client, topic_shapes
 from fluvial.transport.reading import LogReader

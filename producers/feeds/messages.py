@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 from html.parser import HTMLParser
 from typing import Any, Literal
 
+from fluvial.parsing.timestamps import EPOCH, ms_from_datetime
 from fluvial.producers.convert.hashtags import hashtags_in_text, normalise_hashtags
-from fluvial.timestamps import EPOCH, ms_from_datetime
 
 Kind = Literal["post", "deletion", "other", "unreadable", "gap"]
 # The name of the edited section in the comment of an edit.

@@ -5,6 +5,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
+from fluvial.columnar.records import Column
 from fluvial.producers.convert.times import NO_ZONE
 from fluvial.producers.convert.values import DECIMAL_HINT, has_thousands_with_points, is_text
 from fluvial.producers.files.conflicts import ConflictFinder, SharedTimes, identity_fields
@@ -15,7 +16,6 @@ from fluvial.producers.files.import_plan import VALUE, ImportPlan
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import NOT_UTF8, Chunk, ImportFileError, SourceFile, list_names
 from fluvial.producers.files.text_files import encoding_hint
-from fluvial.records import Column
 
 # A file that is wrong throughout must not make the search for a header slow.
 MAX_SEARCHED_LINES = 1_000

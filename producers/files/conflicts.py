@@ -13,6 +13,7 @@ from statistics import median
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64, Doubles, Longs, Spans
 from fluvial.engine.hashing import hash_spans
 from fluvial.producers.convert.time_formats import is_time_of_day
 from fluvial.producers.convert.times import format_time
@@ -23,7 +24,6 @@ from fluvial.producers.files.derived_columns import FILE, FOLDER, ROW
 from fluvial.producers.files.events import EventRows, build_events
 from fluvial.producers.files.import_plan import EVENT_TIME, METRIC, SEQUENCE, VALUE, ImportPlan
 from fluvial.producers.files.source_files import ImportFileError, SourceFile, comparable_name
-from fluvial.records import I64, Doubles, Longs, Spans
 
 Hashes = NDArray[np.uint64]
 

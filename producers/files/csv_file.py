@@ -10,6 +10,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.csv as arrow_csv
 
+from fluvial.columnar.records import I64
 from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import bytes_of
 from fluvial.producers.files.csv_layout import DELIMITERS, SAMPLE_ROWS, CsvLayout, infer_layout, other_names
@@ -26,7 +27,6 @@ from fluvial.producers.files.source_files import (
     truncated_chunk,
 )
 from fluvial.producers.files.text_files import BlockReader, TextBlocks
-from fluvial.records import I64
 
 BLOCK_BYTES = 4 << 20
 MAX_ROW_BYTES = 1 << 20

@@ -15,9 +15,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
+from fluvial.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
+from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.producers.files.source_files import ImportFileError
-from fluvial.records import I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
 
 RUN_BYTES = 256 << 20
 BLOCK_ROWS = 16_384

@@ -16,7 +16,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.avro.encoder import Encoder
-from fluvial.columns import concat_spans, repeat_text, spans_from_strings
+from fluvial.columnar.columns import concat_spans, repeat_text, spans_from_strings
+from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.engine.keys import as_key_text
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
@@ -41,7 +42,6 @@ from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE, ImportPlan, default_column
 from fluvial.producers.files.rejections import InvalidRows, RejectedLine
 from fluvial.producers.files.source_files import Chunk, MeasureColumn
-from fluvial.records import I64, Column, Doubles, Longs, Mask, Spans, take
 
 # Below Kafka's default limit (1 MiB per record batch), with space for key and headers.
 MAX_EVENT_BYTES = 900_000

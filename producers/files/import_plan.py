@@ -6,7 +6,8 @@ from difflib import get_close_matches
 
 import pyarrow as pa
 
-from fluvial.columns import double_lists, string_lists
+from fluvial.columnar.columns import double_lists, string_lists
+from fluvial.columnar.records import Column
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.units import shared_unit, units_in_cells
@@ -20,7 +21,6 @@ from fluvial.producers.convert.values import (
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ImportFileError, MeltedColumn, SourceFile, comparable_name, list_names
-from fluvial.records import Column
 
 # The fields of a sensor reading.
 SENSOR_ID, EVENT_TIME, METRIC, VALUE, UNIT, SEQUENCE = "sensor_id", "event_time", "metric", "value", "unit", "sequence"

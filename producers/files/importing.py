@@ -10,7 +10,8 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
-from fluvial.arrow_columns import spans_to_arrow
+from fluvial.columnar.arrow_columns import spans_to_arrow
+from fluvial.columnar.records import Column, Doubles, Longs, Spans, take
 from fluvial.engine.keys import as_key_text
 from fluvial.producers.files.checks import DataCheck
 from fluvial.producers.files.event_order import EventSorter
@@ -20,7 +21,6 @@ from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import ReasonCounts, RejectedFile, RejectedLine
 from fluvial.producers.files.source_files import Chunk, SourceFile
 from fluvial.producers.ticks import CompletionTicks, LatestTimes, publish_completion
-from fluvial.records import Column, Doubles, Longs, Spans, take
 from fluvial.transport.publisher import Publisher
 
 _COMPACT_ROWS = 1 << 18

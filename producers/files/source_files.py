@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Protocol
 import numpy as np
 import pyarrow as pa
 
+from fluvial.columnar.records import I64
 from fluvial.errors import FluvialError
 from fluvial.producers.files.rejections import RejectedLine
-from fluvial.records import I64
 
 if TYPE_CHECKING:
     from fluvial.producers.files.input_files import InputFile

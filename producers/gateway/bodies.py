@@ -17,7 +17,7 @@ import pyarrow as pa
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import FluvialError
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,

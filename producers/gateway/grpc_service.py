@@ -15,15 +15,15 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health
 from grpc_reflection.v1alpha import reflection
 
-from fluvial.columns import spans_from_strings, string_lists
+from fluvial.columnar.columns import spans_from_strings, string_lists
+from fluvial.columnar.records import Column, Doubles, Longs
+from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.errors import FluvialError
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.ingest import BatchCheck, BatchRejectedError, IngestService, RejectionKind, log_error
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch, frame_events
-from fluvial.records import Column, Doubles, Longs
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.traces import CALLER, TRACEPARENT
 from fluvial.web.keys import Grant
 from fluvial.web.loopback import USE_KEYS_HINT, forwarded_request
 

@@ -24,7 +24,8 @@ from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
 from fluvial.declare.lookups import TOPIC_PREFIX
-from fluvial.metrics import READY, ServiceCollector, gauge, new_registry, render
+from fluvial.diagnostics.metrics import READY, ServiceCollector, gauge, new_registry, render
+from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.producers.convert.mapping import PayloadMapping
 from fluvial.producers.gateway.bodies import (
     CBOR_OBJECTS,
@@ -48,7 +49,6 @@ from fluvial.producers.gateway.ingest import (
     UnknownFormatError,
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
-from fluvial.traces import CALLER, TRACEPARENT
 from fluvial.web.keys import Grant
 
 log = logging.getLogger(__name__)

@@ -19,10 +19,10 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
+from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.producers.gateway.bodies import LINE_PROTOCOL_OBJECTS, read_body, reserve_parsed, respond
 from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService, RejectionKind
 from fluvial.producers.gateway.validation import EpochMs, EventValidator, UnparsedEvent, ValidatedBatch
-from fluvial.traces import CALLER, TRACEPARENT
 from fluvial.web.keys import Grant
 
 SENSOR_TAGS = ("sensor_id", "sensor", "device_id", "device", "entity_id", "host")

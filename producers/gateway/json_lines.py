@@ -9,14 +9,14 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.arrow import spans_to_binary
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.arrow import spans_to_binary
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.convert.values import fill_nulls
 from fluvial.producers.event_topics import EventField, Kind
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.json_scanner import DOUBLE, ITEM_SHIFT, LIST, LONG, OTHER, TEXT, Cells, scan_lines
-from fluvial.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Spans, StringLists
 
 # Arrow's strings have offsets of 32 bits.
 MAX_BODY_BYTES = 2**31 - 1

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fluvial.columnar.records import I64, U8
 from fluvial.compiling import inlined, internal, kernel, non_negative
-from fluvial.records import I64, U8
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

@@ -6,14 +6,14 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SchemaSource
-from fluvial.declare.graph import Catalog
-from fluvial.declare.lookup_plans import version_schema
+from fluvial.columnar.records import Column, Spans
 from fluvial.declare.lookups import VALID_FROM, Lookup
+from fluvial.plan.graph import Catalog
+from fluvial.plan.lookup_plans import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import CachedSchemas, EventValidator, ValidatedBatch
 from fluvial.producers.lookup_versions import complete_versions, new_record_keys, version_fields, version_privacy
-from fluvial.records import Column, Spans
 from fluvial.settings import Settings
 
 

@@ -22,8 +22,9 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.records import EARLIEST_MS, I64, Column, Doubles, Longs, Mask, RecordColumns, Spans, take
 from fluvial.engine.keys import as_key_text
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.privacy import (
     NO_PRIVACY_RULES,
@@ -37,7 +38,6 @@ from fluvial.producers.convert.values import convert_column
 from fluvial.producers.event_topics import EventField, EventTopic, event_fields, event_topic
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.json_lines import JsonLinesReader
-from fluvial.records import EARLIEST_MS, I64, Column, Doubles, Longs, Mask, RecordColumns, Spans, take
 from fluvial.settings import Settings
 
 REQUEST_SECONDS = 1.0

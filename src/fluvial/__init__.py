@@ -6,7 +6,10 @@ Everything that a declaration or a client needs is imported from here: ``from fl
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from fluvial._released import locate_released_modules
+
 __version__ = "0.2.0"
+__path__.append(locate_released_modules(__name__))
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
 _EXPORTS = {

@@ -84,7 +84,7 @@ class _Section(BaseModel):
             raise SettingsError(f"{setting} {file}: {reason}", hint="set it to a readable file") from None
         if not text:
             raise SettingsError(f"{setting} {file} is empty", hint="write the secret into it")
-        from fluvial.logs import FOUND_SECRETS
+        from fluvial.diagnostics.logs import FOUND_SECRETS
 
         FOUND_SECRETS.add(text)
         return text
@@ -709,7 +709,7 @@ def masked(settings: Settings) -> dict[str, Any]:
 
 
 def _masked_urls(values: dict[str, Any]) -> dict[str, Any]:
-    from fluvial.logs import MASKED, mask_credentials
+    from fluvial.diagnostics.logs import MASKED, mask_credentials
 
     if url := values.get("webhook_url"):  # those of chat services contain a token
         values = {**values, "webhook_url": f"{'/'.join(url.split('/')[:3])}/{MASKED}"}

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple, TypeVar
 from confluent_kafka import Consumer, KafkaError, TopicPartition
 from numpy.typing import NDArray
 
-from fluvial import failpoints
+from fluvial.diagnostics import failpoints
 from fluvial.engine.released_checkpoints import RELEASED_CLOCKS
 from fluvial.engine.snapshots import blocks_of
 from fluvial.errors import CheckpointError

@@ -8,15 +8,15 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columns import concat_spans, spans_from_strings
+from fluvial.columnar.columns import concat_spans, spans_from_strings
+from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.declare.functions import EventFunction
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.hashing import Interner
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import PipelineError
-from fluvial.records import I64, Column, Doubles, Longs, Mask, Spans, take
-from fluvial.stream_apps.operators.lookups import filter_unmatched, with_lookup_fields
+from fluvial.stream_apps.operators.lookup.enrichment import filter_unmatched, with_lookup_fields
 
 # numpy's strings all take as much room as the longest one: with long ones, fewer events are handled at a time.
 MOST_BYTES = 64 << 20

@@ -6,11 +6,11 @@ from typing import Any, Protocol
 
 from numpy.typing import NDArray
 
-from fluvial.declare.fingerprints import Fingerprint
+from fluvial.columnar.records import I64, Column, Mask, RecordColumns, Spans
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregated, StageBatch
-from fluvial.records import I64, Column, Mask, RecordColumns, Spans
+from fluvial.plan.fingerprints import Fingerprint
 from fluvial.stream_apps.validation import Rejection
 from fluvial.transport.dead_letters import DeadLetter
 

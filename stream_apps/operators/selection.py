@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import numpy as np
 
+from fluvial.columnar.records import I64, U8, EventColumns, RecordColumns, RowError
 from fluvial.compiling import kernel
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import TopicPlan
 from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
 from fluvial.engine.windows import StageBatch
-from fluvial.records import I64, U8, EventColumns, RecordColumns, RowError
+from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.validation import Rejection, reject_invalid_events, validate_records
 from fluvial.transport.record_batches import GENERATION_HEADER, null_value_longs

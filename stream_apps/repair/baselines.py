@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64, EventColumns, Mask
 from fluvial.declare.windows import Session
 from fluvial.engine.accumulators.ordered import OrderedAccumulator
 from fluvial.engine.layout import Table, as_records, as_words, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.windows import Aggregated, Aggregation
-from fluvial.records import I64, EventColumns, Mask
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes, find
 
 # The words of the states follow these fields. `key` is a hash.

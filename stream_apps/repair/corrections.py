@@ -7,14 +7,13 @@ from typing import Any
 import numpy as np
 
 from fluvial.aggregates.named import state_column
-from fluvial.columns import longs
+from fluvial.columnar.columns import longs
+from fluvial.columnar.records import I64, Column, Longs, Mask, take
 from fluvial.declare.pipelines import Pipeline, Rekey
-from fluvial.declare.plans import TopicPlan
-from fluvial.declare.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.engine.keys import record_keys
 from fluvial.engine.windows import StageBatch
-from fluvial.records import I64, Column, Longs, Mask, take
-from fluvial.stream_apps.alert_corrections.messages import request_records
+from fluvial.plan.plans import TopicPlan
+from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.stream_apps.encoding import (
     EncodedColumns,
     EncodedRecords,
@@ -22,7 +21,8 @@ from fluvial.stream_apps.encoding import (
     encode_deletions,
     encode_with_blanks,
 )
-from fluvial.stream_apps.operators.repartition import copy_events, copy_previews, rows_as_events
+from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
+from fluvial.stream_apps.operators.copy.repartition import copy_events, copy_previews, rows_as_events
 from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.stream_apps.repair.versions import RETRACTION
 from fluvial.stream_apps.validation import take_batch

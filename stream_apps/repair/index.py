@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64
 from fluvial.engine.layout import Table, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.windows import StageBatch
-from fluvial.records import I64
 from fluvial.stream_apps.repair.ranges import ENDLESS, pairs
 
 # The offsets from `begin` up to `end` have events from the time `first` through `last`.

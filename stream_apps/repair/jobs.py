@@ -1,7 +1,7 @@
 """The two kinds of repair: of the windows of a pipeline, and of a join."""
 
-from fluvial.stream_apps.joins.pending import JoinJob
-from fluvial.stream_apps.joins.recompute import JoinRecomputation
+from fluvial.stream_apps.operators.join.pending import JoinJob
+from fluvial.stream_apps.operators.join.recompute import JoinRecomputation
 from fluvial.stream_apps.repair.recompute import Recomputation, Surroundings
 from fluvial.stream_apps.repair.state import Job
 from fluvial.stream_apps.stage import PartitionStage

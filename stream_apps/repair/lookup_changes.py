@@ -14,7 +14,7 @@ from fluvial.engine.layout import Table, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.windows import StageBatch
 from fluvial.stream_apps.operators.functions import apply_functions
-from fluvial.stream_apps.operators.lookups import LiveJoin, LookupChange, LookupJoin
+from fluvial.stream_apps.operators.lookup.enrichment import LiveJoin, LookupChange, LookupJoin
 from fluvial.stream_apps.repair.pending import blank_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.validation import take_batch

@@ -2,11 +2,11 @@
 
 import numpy as np
 
+from fluvial.columnar.records import I64, EventColumns, Mask
 from fluvial.declare.windows import Session
 from fluvial.engine.layout import EVENT
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.windows import Aggregated
-from fluvial.records import I64, EventColumns, Mask
 from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find, pairs
 
 

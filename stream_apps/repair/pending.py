@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64
 from fluvial.declare.windows import Window
 from fluvial.engine.layout import Table, fields
 from fluvial.engine.snapshots import stored_field
-from fluvial.records import I64
 from fluvial.stream_apps.repair.ranges import ENDLESS
 
 # key: the hash of a key; with `is_row`, that of an upstream key whose rows were corrected. See also `lookup_changes`.

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64, Mask, Spans
 from fluvial.engine.hashing import hash_spans
-from fluvial.records import I64, Mask, Spans
 
 # Beyond every event time, in both directions, and exact as a double.
 ENDLESS = 1 << 52

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from fluvial.aggregates import Increase, TimeWeightedMean
+from fluvial.columnar.records import I64, Column, Longs, is_null
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
 from fluvial.engine.layout import Table
 from fluvial.engine.rows import Rows
-from fluvial.records import I64, Column, Longs, is_null
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes
 
 

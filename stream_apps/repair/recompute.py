@@ -5,19 +5,19 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 
-from fluvial.columns import longs
+from fluvial.columnar.columns import longs
+from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.row_schemas import UPSTREAM_VERSION
 from fluvial.declare.windows import Session
 from fluvial.engine.keys import key_spans, parse_integers
 from fluvial.engine.layout import EVENT, NO_TIME, Table
 from fluvial.engine.rows import Rows
 from fluvial.engine.windows import Aggregation, StageBatch
-from fluvial.records import I64, Column, Longs, Mask, RecordColumns
+from fluvial.plan.row_schemas import UPSTREAM_VERSION
 from fluvial.stream_apps.operators.functions import apply_functions
-from fluvial.stream_apps.operators.lookups import MATCHED_SINCE, MATCHED_UNTIL
-from fluvial.stream_apps.operators.row_selection import new_selection
+from fluvial.stream_apps.operators.lookup.enrichment import MATCHED_SINCE, MATCHED_UNTIL
 from fluvial.stream_apps.operators.selection import Selection
+from fluvial.stream_apps.operators.windows.row_selection import new_selection
 from fluvial.stream_apps.repair.baselines import choose_starts, continue_from, origins_of, right_again_at
 from fluvial.stream_apps.repair.corrections import Correction
 from fluvial.stream_apps.repair.lookup_changes import NEW_VERSIONS

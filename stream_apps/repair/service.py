@@ -8,17 +8,17 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from fluvial import failpoints
+from fluvial.columnar.records import RecordColumns, before_offset
 from fluvial.declare.pipelines import Pipeline
+from fluvial.diagnostics import failpoints
 from fluvial.errors import FluvialError, PublishError
-from fluvial.records import RecordColumns, before_offset
+from fluvial.parsing.timestamps import readable_utc
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.jobs import AnyJob, start_recomputation
 from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.slices import Offsets, Read
 from fluvial.stream_apps.repair.state import Settlement
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.timestamps import readable_utc
 
 log = logging.getLogger(__name__)
 

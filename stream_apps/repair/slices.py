@@ -8,9 +8,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from fluvial.columnar.records import I64, Mask, RecordColumns
 from fluvial.engine.layout import Table
 from fluvial.engine.windows import StageBatch
-from fluvial.records import I64, Mask, RecordColumns
 from fluvial.stream_apps.repair.index import BLANK, TimeIndex, entries_of
 from fluvial.stream_apps.repair.ranges import ENDLESS, TimeRanges, find
 from fluvial.stream_apps.stage import PartitionStage

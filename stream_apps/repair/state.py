@@ -7,16 +7,16 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64, Column, EventColumns, Mask, RecordColumns, take
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.row_schemas import UPSTREAM_ROW
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import Table
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, store_table, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
-from fluvial.records import I64, Column, EventColumns, Mask, RecordColumns, take
-from fluvial.stream_apps.operators.lookups import LiveJoin, LookupChange
-from fluvial.stream_apps.operators.previews import Previews
+from fluvial.plan.row_schemas import UPSTREAM_ROW
+from fluvial.stream_apps.operators.lookup.enrichment import LiveJoin, LookupChange
+from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.repair import pending
 from fluvial.stream_apps.repair.baselines import Baselines
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of

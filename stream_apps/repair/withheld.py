@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columns import concat_columns
+from fluvial.columnar.columns import concat_columns
+from fluvial.columnar.records import I64, Column, Longs, Mask, take
 from fluvial.engine.keys import key_spans
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
-from fluvial.records import I64, Column, Longs, Mask, take
 from fluvial.stream_apps.repair.ranges import combine, hash_keys
 
 

@@ -21,8 +21,8 @@ from expected_rows import WrongRowsError
 from releases import THIS_RELEASE
 from sensor_tables import check_tables
 
+from fluvial.correct.replay.writing import result_table
 from fluvial.producers.simulation import SimulationRequest, plan_simulation
-from fluvial.replay.writing import result_table
 
 READINGS = "iot.readings"
 START = "2026-06-01T06:00:00Z"

@@ -11,8 +11,8 @@ import numpy as np
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas, load_schema
-from fluvial.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.records import Column, RecordColumns, Spans
+from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import Column, RecordColumns, Spans
 
 ROWS = 200_000
 SENSORS = 1_000

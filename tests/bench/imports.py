@@ -18,16 +18,16 @@ import pyarrow.csv
 import pyarrow.parquet
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.arrow_columns import column_to_arrow
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import load_schema
+from fluvial.columnar.arrow_columns import column_to_arrow
+from fluvial.columnar.records import Column
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest, plan_import
 from fluvial.producers.files.importing import Importer
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.simulation import BLOCK_EVENTS, SimulatedSensors
-from fluvial.records import Column
 from fluvial.settings import Settings
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher

@@ -19,14 +19,14 @@ from join_pipelines import ORDERS, PAYMENTS
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
-from fluvial.columns import doubles, longs, repeat_text
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.columns import doubles, longs, repeat_text
+from fluvial.columnar.records import I64, Column, Spans, take
+from fluvial.correct.replay.writing import result_table
 from fluvial.engine.hashing import joined
 from fluvial.engine.keys import as_key_text, record_keys
+from fluvial.plan.graph import Catalog
 from fluvial.producers.simulation import random_generator
 from fluvial.producers.ticks import partition_tick
-from fluvial.records import I64, Column, Spans, take
-from fluvial.replay.writing import result_table
 from fluvial.settings import Settings
 from fluvial.transport.publisher import Publisher
 

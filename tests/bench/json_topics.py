@@ -19,8 +19,8 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError, differences, query, select_list
 from json_pipelines import ORDERS, SOURCE
 
-from fluvial.arrow_columns import spans_from_arrow
 from fluvial.cassandra import connected
+from fluvial.columnar.arrow_columns import spans_from_arrow
 from fluvial.producers.external.names import copier_id
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.transport.admin import GroupProgress

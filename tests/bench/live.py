@@ -24,9 +24,9 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import load_schema
 from fluvial.cassandra import connected
+from fluvial.columnar.records import I64, Spans
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.records import I64, Spans
 from fluvial.transport.publisher import Publisher
 
 SAMPLED_SERIES = 300

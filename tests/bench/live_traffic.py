@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import numpy as np
 from load import METRICS
 
-from fluvial.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import I64, Column, Spans
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.producers.simulation import numbered_names, random_words
-from fluvial.records import I64, Column, Spans
 
 SLOT_MS, SLOTS_PER_STEP, CLOSING_SLOT = 10_000, 6, 4
 STEP_OFFSET_MS = MINUTE_MS - CLOSING_SLOT * SLOT_MS

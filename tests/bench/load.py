@@ -13,11 +13,11 @@ from workloads import Input
 from fluvial.api.formats import json_rows
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import Column, Spans
+from fluvial.correct.replay.writing import result_table
+from fluvial.plan.graph import Catalog
 from fluvial.provision.topics import ensure_topics, topic_specs
-from fluvial.records import Column, Spans
-from fluvial.replay.writing import result_table
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher

@@ -7,9 +7,9 @@ import numpy as np
 import pyarrow as pa
 from workloads import SENSORS
 
-from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.lookups.storing import store_versions
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 
 KEYS, BUILDINGS = 1_000_000, 5_000

@@ -24,9 +24,9 @@ from nexmark_pipelines import BIDS
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
-from fluvial.declare.graph import Catalog
+from fluvial.correct.replay.writing import result_table
 from fluvial.engine.keys import record_keys
-from fluvial.replay.writing import result_table
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.publisher import Publisher
 

@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fluvial.columns import longs
+from fluvial.columnar.columns import longs
+from fluvial.columnar.records import I64, Column, Spans
 from fluvial.producers.simulation import random_generator
-from fluvial.records import I64, Column, Spans
 
 SEED, CHUNK = 1, 100_000
 START_MS = 1_780_293_600_000  # 2026-06-01T06:00:00Z

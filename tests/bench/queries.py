@@ -14,7 +14,7 @@ import numpy as np
 import pyarrow as pa
 from sink import DAY_MS, KEYSPACE, Measured, empty_table, minute_rows
 
-from fluvial.arrow import arrow_array
+from fluvial.columnar.arrow import arrow_array
 from fluvial.query import Query, TimeRange, describe_table, plan, read_batches
 from fluvial.query.plan import buckets_of
 from fluvial.settings import CassandraSettings

@@ -20,18 +20,18 @@ from workloads import Input, catalog_of
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
-from fluvial.columns import longs
+from fluvial.columnar.columns import longs
+from fluvial.columnar.records import Column
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.declare.graph import Catalog
+from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
-from fluvial.records import Column
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.repair import DeferredLog
 from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings, load_settings
 from fluvial.stream_apps.worker import Worker
-from fluvial.timestamps import datetime_from_ms
 from fluvial.transport.admin import GroupProgress
 from fluvial.transport.publisher import Publisher
 

@@ -25,13 +25,13 @@ from confluent_kafka.admin import AdminClient
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.columns import doubles, longs, repeat_text
+from fluvial.columnar.columns import doubles, longs, repeat_text
+from fluvial.columnar.records import I64, Column, EventColumns, Spans
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration
-from fluvial.declare.plans import plan_topics
 from fluvial.engine.windows import StageBatch
-from fluvial.records import I64, Column, EventColumns, Spans
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY

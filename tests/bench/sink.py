@@ -22,11 +22,11 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.cassandra import connected
-from fluvial.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import Column, RecordColumns, Spans
 from fluvial.engine.hashing import one_buffer
+from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import migrations_in, statements
-from fluvial.records import Column, RecordColumns, Spans
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import LANES, Sink, SinkTopic
 from fluvial.sinks.rows import result_timestamps, row_batches, time_buckets

@@ -7,8 +7,8 @@ from expected_rows import differences, query
 from nexmark_bids import generate_bids
 
 from fluvial import testing
-from fluvial.replay.writing import result_table
-from fluvial.timestamps import ms_from_datetime
+from fluvial.correct.replay.writing import result_table
+from fluvial.parsing.timestamps import ms_from_datetime
 
 EXPECTED = [{"key": 1, "sum": 3.0, "p50": 100.0, "winner": [7, 8]}]
 STORED = {"key": 1, "sum": 3.0 + 1e-12, "p50": 100.9, "winner": 8, "other": 0}

@@ -5,10 +5,10 @@ from pathlib import Path
 from typing import Literal
 
 from fluvial.aggregates import Count, Increase, Last, Max, Mean, Min, Quantile, StdDev, TimeWeightedMean
-from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Computed, Declaration
 from fluvial.declare.windows import Hopping, Session
+from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 
 _MEASURES = replace(SENSOR_MINUTE, event="bench.Measures", source="bench.measures")

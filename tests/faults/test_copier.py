@@ -14,9 +14,9 @@ import pytest
 from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from fluvial import failpoints
 from fluvial.avro.schema import load_schema, read_datum
-from fluvial.declare.graph import DEAD_LETTER
+from fluvial.diagnostics import failpoints
+from fluvial.plan.graph import DEAD_LETTER
 from fluvial.producers.external import copier
 from fluvial.producers.external.election import Election
 from fluvial.producers.external.names import position_topic

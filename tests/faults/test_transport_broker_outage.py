@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from fluvial.cluster import LocalCluster
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
-from fluvial.records import Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.app import BatchApp
 from fluvial.transport.messages import read_to_end

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from cassandra.query import SimpleStatement
 
-from fluvial.audit.auditor import Audit, Auditor, RowAuditOptions, views
 from fluvial.cassandra import connected
 from fluvial.cluster import LocalCluster
+from fluvial.diagnostics.progress import no_report
 from fluvial.errors import AuditError
-from fluvial.oracle.comparison import NODE_LOCAL
-from fluvial.progress import no_report
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.verify.audit.auditor import Audit, Auditor, RowAuditOptions, views
+from fluvial.verify.oracle.comparison import NODE_LOCAL
 from support.deployment import BASE, MINUTE, Deployment, deployment, sample_records
 
 pytestmark = [

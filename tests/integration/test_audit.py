@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
-from fluvial.audit import auditor
-from fluvial.audit.ledger import read_ledger
 from fluvial.cli import main
 from fluvial.settings import Settings
 from fluvial.transport.publisher import ProducerRecord
+from fluvial.verify.audit import auditor
+from fluvial.verify.audit.ledger import read_ledger
 from support.deployment import BASE, MINUTE, Deployment, deployment, reading_record, sample_records
 
 pytestmark = [

@@ -11,18 +11,18 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions
 
-from fluvial import failpoints
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter
 from fluvial.cassandra import connected
-from fluvial.change.deployed import read_logs
-from fluvial.oracle.comparison import read_table
+from fluvial.correct.rebuild.deployed import read_logs
+from fluvial.diagnostics import failpoints
+from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
-from fluvial.timestamps import iso_from_ms
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
+from fluvial.verify.oracle.comparison import read_table
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import MINUTE, READING, configured, separate_deployment
 from support.sql import differences, query

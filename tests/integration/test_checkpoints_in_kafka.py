@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from fluvial import failpoints
+from fluvial.diagnostics import failpoints
 from fluvial.engine.snapshots import arrays_of
 from fluvial.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings

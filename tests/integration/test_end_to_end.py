@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import plan_topics
-from fluvial.oracle.batch import batch_rows
-from fluvial.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.oracle.from_kafka import partitions_of, read_partition, registry
-from fluvial.oracle.oracle import OracleResult, Row, run
+from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import GroupProgress
+from fluvial.verify.oracle.batch import batch_rows
+from fluvial.verify.oracle.comparison import as_table, compare, identity, read_table
+from fluvial.verify.oracle.from_kafka import partitions_of, read_partition, registry
+from fluvial.verify.oracle.oracle import OracleResult, Row, run
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.programs import FLUVIAL

@@ -9,13 +9,13 @@ from typing import Any
 import pytest
 from confluent_kafka import TopicPartition
 
-from fluvial import failpoints
-from fluvial.oracle.comparison import read_table
+from fluvial.diagnostics import failpoints
 from fluvial.producers.external.names import copier_id, position_topic
 from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
 from fluvial.transport.admin import group_members
 from fluvial.transport.messages import read_to_end, write_records
+from fluvial.verify.oracle.comparison import read_table
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import configured, separate_deployment
 from support.external import NOON_MS, schema_with
@@ -183,7 +183,7 @@ def test_a_copy_and_an_erasure_without_recorded_details(shop: Shop, monkeypatch:
     shop.send([9], "ada")
     shop.run()
     with monkeypatch.context() as patch:
-        patch.setattr("fluvial.erasure.run.store_erased_ids", lambda *_: None)
+        patch.setattr("fluvial.correct.erase.run.store_erased_ids", lambda *_: None)
         shop.run("erase", "--key", "id=ada", "--yes")
     *_, last = read_to_end(shop.settings.kafka, position_topic(shop.topic), 1)
     position = json.loads(last.value() or b"")

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from fluvial.avro.schema import SCHEMA_DIR
-from fluvial.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from fluvial.provision.deployment import provision
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.verify.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from support.commands import Commands, environment
 from support.feed_servers import FeedFault, jetstream_server, recorded_commits
 from support.transport import ends

@@ -15,12 +15,9 @@ import pytest
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import load_schema
-from fluvial.columns import spans_from_strings
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.declare.pipelines import Declaration
-from fluvial.oracle.from_kafka import partitions_of, read_partition
-from fluvial.oracle.from_kafka import registry as schemas_by_id
-from fluvial.oracle.oracle import Record, run
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.producers.event_topics import completing_pipelines, event_topic
 from fluvial.producers.files.conflicts import MergedSeriesError
@@ -29,6 +26,9 @@ from fluvial.run.importing import ImportSummary, import_files, import_plan
 from fluvial.settings import GatewaySettings, KafkaSettings, RegistrySettings, Settings
 from fluvial.stream_apps.shipped import AUTHOR_SESSIONS, SENSOR_HOUR, SENSOR_MINUTE
 from fluvial.transport.partitioner import partition_for
+from fluvial.verify.oracle.from_kafka import partitions_of, read_partition
+from fluvial.verify.oracle.from_kafka import registry as schemas_by_id
+from fluvial.verify.oracle.oracle import Record, run
 from support.importing import DATA, EDITS, MICROCLIMATE, POST, READING, UPLINKS, open_source
 from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
 from support.transport import fresh_topic

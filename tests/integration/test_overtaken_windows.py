@@ -9,7 +9,7 @@ from fluvial import Calendar, Declaration, Pipeline, Sum, Tumbling
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings

@@ -12,7 +12,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 
 from fluvial.cluster.artifacts import read_lock, resolve
 from fluvial.cluster.java import find_java
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.provision.topics import TopicSpec, delete_topics, ensure_topics
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config

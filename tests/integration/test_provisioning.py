@@ -14,11 +14,11 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.schema import UnknownSchemaError
 from fluvial.cassandra import connected
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Tumbling
 from fluvial.errors import SchemaError
+from fluvial.plan.graph import Catalog
 from fluvial.provision import Finding, ProvisioningReport
 from fluvial.provision.deployment import provision
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC

@@ -9,9 +9,9 @@ import numpy as np
 import pytest
 from confluent_kafka import Consumer, Message, TopicPartition
 
+from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
 from fluvial.producers.ticks import partition_tick
-from fluvial.records import Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.brokers import Brokers
 from fluvial.transport.connection import librdkafka_config

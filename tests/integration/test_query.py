@@ -14,9 +14,9 @@ from typer.testing import CliRunner, Result
 
 from fluvial.cassandra import connect, connected
 from fluvial.cli import build_app
-from fluvial.columns import doubles
+from fluvial.columnar.columns import doubles
+from fluvial.columnar.records import Column
 from fluvial.errors import FluvialError
-from fluvial.records import Column
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import prepare_insert, result_target

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 from fluvial.cassandra import connected
-from fluvial.columns import longs, repeat_text
+from fluvial.columnar.columns import longs, repeat_text
+from fluvial.columnar.records import Column
 from fluvial.query import series
-from fluvial.records import Column
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.series_catalogue import rebuild_series

@@ -13,21 +13,21 @@ from confluent_kafka.admin import AdminClient
 from fluvial.archive.reader import archived_partitions, read_archive
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.declare.graph import Catalog
+from fluvial.correct.replay.plan import ReplayRequest
+from fluvial.correct.replay.run import ReplayRun, ReplaySummary
+from fluvial.correct.replay.writing import has_members
 from fluvial.declare.pipelines import Pipeline
-from fluvial.oracle.comparison import identity, read_table
-from fluvial.oracle.from_kafka import registry, run_oracle
-from fluvial.oracle.oracle import Row
+from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
-from fluvial.replay.plan import ReplayRequest
-from fluvial.replay.run import ReplayRun, ReplaySummary
-from fluvial.replay.writing import has_members
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.verify.oracle.comparison import identity, read_table
+from fluvial.verify.oracle.from_kafka import registry, run_oracle
+from fluvial.verify.oracle.oracle import Row
 from support.commands import Commands, environment
 from support.deployment import configured
 from support.servers import drop_keyspace, unique_keyspace
@@ -188,7 +188,7 @@ def test_replay_includes_late_events_and_changes_no_other_rows(
     assert deployment.table() == before
     # From here on like a large replay: in groups of partitions, with the rows in a file.
     for limit in ("run.GROUP_OFFSETS", "writing.SPOOL_BYTES", "writing.BATCH_ROWS"):
-        monkeypatch.setattr(f"fluvial.replay.{limit}", 1)
+        monkeypatch.setattr(f"fluvial.correct.replay.{limit}", 1)
     summary = deployment.replay(begin=begin, end=end)
     assert summary.in_table is True
     assert (summary.tally, summary.counts) == (dry.tally, dry.counts)

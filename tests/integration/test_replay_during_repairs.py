@@ -12,12 +12,12 @@ from dataclasses import replace
 import pytest
 
 from fluvial.cassandra import connected
-from fluvial.erasure import Erasure
-from fluvial.erasure import run as erasure_run
-from fluvial.replay.records import ReplayRecords
-from fluvial.replay.writing import RowWriter
+from fluvial.correct.erase import Erasure
+from fluvial.correct.erase import run as erasure_run
+from fluvial.correct.replay.records import ReplayRecords
+from fluvial.correct.replay.writing import RowWriter
+from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.settings import Settings
-from fluvial.timestamps import ms_from_datetime
 from support.commands import Commands, environment
 from support.deployment import BASE, MINUTE, Deployment, configured, deployment, reading_record
 from support.waiting import until

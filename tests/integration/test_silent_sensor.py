@@ -9,7 +9,7 @@ from fluvial import AlertRule, Declaration, Max, Pipeline, Session, Threshold, T
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
 from fluvial.run.together import run_together
 from fluvial.settings import Settings

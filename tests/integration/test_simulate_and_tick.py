@@ -10,15 +10,15 @@ from dataclasses import replace
 
 import pytest
 
-from fluvial.declare.graph import Catalog
-from fluvial.oracle.from_kafka import read_partition
-from fluvial.oracle.from_kafka import registry as schemas_by_id
+from fluvial.plan.graph import Catalog
 from fluvial.producers.simulation import SimulationProgress, SimulationRequest, plan_simulation
 from fluvial.producers.ticks import Ticker
 from fluvial.run.simulation import simulate
 from fluvial.settings import KafkaSettings, RegistrySettings, Settings
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.publisher import Publisher
+from fluvial.verify.oracle.from_kafka import read_partition
+from fluvial.verify.oracle.from_kafka import registry as schemas_by_id
 from support.transport import ends, fresh_topic
 
 pytestmark = pytest.mark.integration

@@ -12,10 +12,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.cassandra import close, connect, connected
-from fluvial.columns import double_lists, doubles, longs, spans_from_strings, string_lists
+from fluvial.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.declare.tables import Table
 from fluvial.errors import DeadLetterLimitError, SinkError
-from fluvial.oracle.comparison import read_table
 from fluvial.run.sink import DeadLetterWriter
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
@@ -23,6 +22,7 @@ from fluvial.sinks.tables import prepare_insert, readings_target, result_target
 from fluvial.stream_apps.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher
+from fluvial.verify.oracle.comparison import read_table
 from support.running_sink import (
     MINUTE_MS,
     Row,

@@ -14,13 +14,13 @@ from confluent_kafka import Producer
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter
-from fluvial.oracle.comparison import read_table
+from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.timestamps import iso_from_ms
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
+from fluvial.verify.oracle.comparison import read_table
 from support.commands import Commands, environment
 from support.deployment import MINUTE, READING, configured
 from support.servers import drop_keyspace, unique_keyspace

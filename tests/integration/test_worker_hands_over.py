@@ -7,7 +7,6 @@ from typing import Any
 
 import pytest
 
-from fluvial.audit.ledger import read_ledger
 from fluvial.avro.registry import Registry
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.run.worker import build_worker
@@ -18,6 +17,7 @@ from fluvial.stream_apps.worker import Worker
 from fluvial.transport.app import FetchOptions
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.verify.audit.ledger import read_ledger
 from support.deployment import Deployment, isolated_pipeline, reading
 from support.transport import change_topic_setting, committed, eventually, running
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import pyarrow as pa
 
+from fluvial.output.tabular import escape_formulas
 from fluvial.page import CONTENT_SECURITY_POLICY, INDEX, STATIC
-from fluvial.tabular import escape_formulas
 from support.chromium import OpenedPage
 
 OWN = [p for p in STATIC.rglob("*") if p.suffix in (".js", ".css", ".html") and "vendor" not in p.parts]

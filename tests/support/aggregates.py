@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from fluvial import Aggregate, FieldValue, OrderedAggregate, Topic
-from fluvial.oracle.oracle import Record
+from fluvial.verify.oracle.oracle import Record
 
 
 @dataclass(frozen=True)

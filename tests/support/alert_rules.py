@@ -9,11 +9,11 @@ from fluvial.declare.alert_rules import AlertRule, Condition, RateOfChange, Thre
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
 from fluvial.engine.windows import Aggregation
-from fluvial.oracle.alerts import AlertChange, SilenceRecord
-from fluvial.oracle.oracle import Record
-from fluvial.stream_apps.operators.alerts import AlertOperator
+from fluvial.stream_apps.operators.alerts.operator import AlertOperator
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput
 from fluvial.transport.messages import columns_of
+from fluvial.verify.oracle.alerts import AlertChange, SilenceRecord
+from fluvial.verify.oracle.oracle import Record
 from support.engine import batch_of, rows_of
 
 NO_RECORDS = columns_of("events", 0, [], 0)

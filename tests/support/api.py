@@ -16,8 +16,8 @@ from fluvial.api.app import api_app
 from fluvial.api.context import Api, ApiMetrics
 from fluvial.api.live import LiveHub
 from fluvial.api.parameters import CursorSigner, Limits
-from fluvial.arrow import UTC_MS
-from fluvial.metrics import new_registry
+from fluvial.columnar.arrow import UTC_MS
+from fluvial.diagnostics.metrics import new_registry
 from fluvial.query import Page, Position, Query, QueryTable, TimeRange, key_text, resolve
 from fluvial.query.plan import NoAnswerError
 from fluvial.query.reader import schema_of

@@ -11,21 +11,20 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
-from fluvial.audit.ledger import LedgerLine, read_ledger
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
 from fluvial.cassandra import connected
+from fluvial.columnar.records import RowError
+from fluvial.correct.replay.plan import ReplayRequest
+from fluvial.correct.replay.run import ReplayRun
 from fluvial.dead_letters.inspection import records_of
 from fluvial.dead_letters.letters import RecordId, StoredDeadLetter
-from fluvial.declare.graph import DEAD_LETTER, Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Session
+from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.provision.tables import ensure_keyspace, ensure_table, migrations_in, statements, table_spec
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
-from fluvial.records import RowError
-from fluvial.replay.plan import ReplayRequest
-from fluvial.replay.run import ReplayRun
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.together import run_until_caught_up
 from fluvial.run.worker import build_worker
@@ -37,6 +36,7 @@ from fluvial.transport.dead_letters import dead_letters
 from fluvial.transport.erased import ERASED_TOPIC
 from fluvial.transport.messages import read_to_end
 from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.verify.audit.ledger import LedgerLine, read_ledger
 from support.commands import variables
 from support.fake_registry import FakeRegistry, fake_registry
 from support.servers import absent_cassandra, drop_keyspace, unique_keyspace

@@ -5,13 +5,13 @@ from typing import Any
 
 import numpy as np
 
+from fluvial.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine import layout as k
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation, StageBatch
-from fluvial.oracle.oracle import Record
-from fluvial.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
 from fluvial.stream_apps.operators.functions import apply_functions
+from fluvial.verify.oracle.oracle import Record
 
 KINDS = {"event": k.EVENT, "tick": k.PARTITION_TICK, "keyed_tick": k.KEYED_TICK}
 

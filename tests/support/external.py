@@ -6,11 +6,11 @@ from typing import Any
 
 from fluvial import External, Topic
 from fluvial.avro.schema import DatumReader
+from fluvial.columnar.records import RecordColumns
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.records import RecordColumns
 from fluvial.transport.messages import PlainRecord, columns_of
 
 TIME = {"type": "long", "logicalType": "timestamp-millis"}

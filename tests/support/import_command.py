@@ -13,10 +13,10 @@ import pytest
 import typer
 
 from fluvial.cli.import_ import register
+from fluvial.columnar.records import Column
 from fluvial.errors import FluvialError
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.files.importing import SeriesCounter
-from fluvial.records import Column
 from fluvial.run import importing
 from support.importing import rows
 

@@ -5,6 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from fluvial.avro.schema import load_schema
+from fluvial.columnar.records import Column, Longs, Spans, StringLists
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.events import EventRows, build_events
 from fluvial.producers.files.formats import ReadOptions, open_sources
@@ -12,7 +13,6 @@ from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_
 from fluvial.producers.files.input_files import input_files
 from fluvial.producers.files.rejections import RejectedLine
 from fluvial.producers.files.source_files import SourceFile
-from fluvial.records import Column, Longs, Spans, StringLists
 
 READING, POST = "fluvial.iot.SensorReading", "fluvial.social.SocialPost"
 DATA = Path(__file__).parents[1] / "data"

@@ -4,10 +4,10 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fluvial.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.declare.plans import plan_topics
+from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import EventColumns
 from fluvial.engine.windows import StageBatch
-from fluvial.records import EventColumns
+from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit

@@ -3,8 +3,8 @@
 from typing import Any
 
 from fluvial.avro.schema import SCHEMA_DIR
-from fluvial.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from fluvial.settings import Settings
+from fluvial.verify.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from support.transport import ends
 
 READINGS = "iot.readings"

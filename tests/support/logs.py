@@ -35,8 +35,8 @@ from fluvial.declare.functions import Computed, EventFunction
 from fluvial.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Pipeline, Rekey
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Calendar, Hopping, Session, Tumbling, Window
-from fluvial.oracle.oracle import Record
-from fluvial.oracle.windows import covering
+from fluvial.verify.oracle.oracle import Record
+from fluvial.verify.oracle.windows import covering
 from support.aggregates import LeastExcess, Rises, Second, WeightedMean
 
 MAX_AHEAD_MS = 300_000

@@ -11,12 +11,12 @@ import pyarrow as pa
 from fluvial import Declaration, Lookup, Topic
 from fluvial.cassandra import connected
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.oracle.comparison import TableReader
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.operators.lookups import mark_record
+from fluvial.stream_apps.operators.lookup.enrichment import mark_record
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.testing.memory import _primary_key, _rows, append_versions, lookups_in_memory
+from fluvial.verify.oracle.comparison import TableReader
 from support import sql
 from support.commands import Commands, environment
 from support.deployment import configured

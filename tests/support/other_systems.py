@@ -11,7 +11,7 @@ from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions, NewTopic, OffsetSpec
 
 from fluvial.avro.schema import DatumReader
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import admin_client, partition_counts

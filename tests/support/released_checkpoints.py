@@ -6,7 +6,7 @@ from dataclasses import replace
 from fluvial.declare.pipelines import AGGREGATES, Pipeline, Rekey
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Session, Tumbling
-from fluvial.oracle.oracle import Record
+from fluvial.verify.oracle.oracle import Record
 
 UPSTREAM = Rekey("origin", "events", "test.Event", ("device", "channel", "at"), ("device",))
 COMMON = {

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration, testing
-from fluvial.declare.graph import Catalog
 from fluvial.engine.snapshots import arrays_of
+from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder

@@ -10,11 +10,11 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.cassandra import connect, connected
-from fluvial.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import Column, RecordColumns, RowError
 from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import migrations_in, statements
-from fluvial.records import Column, RecordColumns, RowError
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import TableTarget

@@ -86,7 +86,7 @@ class LocalServers:
 
 def _provision(settings: "Settings") -> None:
     """Create the shipped topics and tables once, because `fluvial init` must not run in several processes at the same time."""
-    from fluvial.declare.graph import Catalog
+    from fluvial.plan.graph import Catalog
     from fluvial.provision.deployment import provision
     from fluvial.stream_apps.shipped import DECLARATION
 

@@ -8,9 +8,9 @@ import duckdb
 import pyarrow as pa
 import pytest
 
+from fluvial.output.tabular import align_columns
 from fluvial.settings import load_settings
 from fluvial.sql import Options, connect
-from fluvial.tabular import align_columns
 from support.commands import Commands
 from support.markdown import steps
 

@@ -17,7 +17,8 @@ from hypothesis import strategies as st
 from fluvial.api.access import series_by_id
 from fluvial.api.context import Api
 from fluvial.api.statements import StatementRunner
-from fluvial.declare.graph import Catalog
+from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.graph import Catalog
 from fluvial.query import Page, Query, QueryTable, key_text, parse_key
 from fluvial.query.tables import SCHEMA, SHARDS
 from fluvial.settings import Settings, SqlSettings, WorkerSettings
@@ -25,7 +26,6 @@ from fluvial.sql import Database
 from fluvial.sql.results import table_schema
 from fluvial.sql.store import SERIES_SCHEMA, Partitions, Reading, SeriesFilter
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.timestamps import ms_from_datetime
 from fluvial.web.keys import Grant
 from support.api import FakeReader, create_api
 

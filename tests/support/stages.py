@@ -1,9 +1,9 @@
 """Stages of one partition with their log, for tests of restarts and of pipelines that are added later."""
 
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.records import RecordColumns
 from fluvial.declare.pipelines import Declaration
 from fluvial.engine.snapshots import arrays_of
-from fluvial.records import RecordColumns
+from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.encoding import EncodedColumns, encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.stage import PartitionStage

@@ -17,7 +17,7 @@ def servers_answer(monkeypatch: pytest.MonkeyPatch) -> None:
 def logging_as_before(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Undo what commands set up for their whole process."""
     monkeypatch.setenv("GRPC_VERBOSITY", "ERROR")
-    monkeypatch.setattr("fluvial.logs.FOUND_SECRETS", set())
+    monkeypatch.setattr("fluvial.diagnostics.logs.FOUND_SECRETS", set())
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield

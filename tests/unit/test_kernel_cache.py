@@ -10,8 +10,14 @@ from pathlib import Path
 import pytest
 
 import fluvial
-from fluvial import kernel_cache
-from fluvial.kernel_cache import RETAINED_FOLDERS, claim_folder, kernel_digest, kernel_sources, remove_unused_folders
+from fluvial.compiling import kernel_cache
+from fluvial.compiling.kernel_cache import (
+    RETAINED_FOLDERS,
+    claim_folder,
+    kernel_digest,
+    kernel_sources,
+    remove_unused_folders,
+)
 
 DECORATORS = {"kernel", "allocating", "internal", "inlined"}
 
@@ -41,12 +47,12 @@ def modules_compiled_into(source: str) -> set[str]:
 
 def test_digest_covers_kernels_in_the_package_and_in_its_linked_folders() -> None:
     names = {file.name for file in kernel_sources()}
-    assert {"compiling.py", "fold.py", "layout.py", "record_batches.py", "rows.py"} <= names
+    assert {"__init__.py", "fold.py", "layout.py", "record_batches.py", "rows.py"} <= names
 
 
 def test_constant_from_another_module_is_noticed() -> None:
-    source = "from fluvial.records import A\nfrom fluvial.errors import B\nC = A + 1\n@kernel\ndef f(x: B): return C"
-    assert modules_compiled_into(source) == {"fluvial.records"}
+    source = "from fluvial.columnar.records import A\nfrom fluvial.errors import B\nC = A + 1\n@kernel\ndef f(x: B): return C"
+    assert modules_compiled_into(source) == {"fluvial.columnar.records"}
 
 
 def test_kernels_use_only_what_the_digest_covers() -> None:
@@ -59,7 +65,7 @@ def test_kernels_use_only_what_the_digest_covers() -> None:
 def test_kernels_are_compiled_only_by_the_decorators_of_the_package() -> None:
     tree = os.walk(Path(fluvial.__file__).parent, followlinks=True)
     files = [Path(folder, name) for folder, _, names in tree for name in names if name.endswith(".py")]
-    assert [file.name for file in files if "njit" in file.read_text()] == ["compiling.py"]
+    assert [file.parent.name for file in files if "njit" in file.read_text()] == ["compiling"]
 
 
 def test_changed_source_changes_the_digest(tmp_path: Path) -> None:

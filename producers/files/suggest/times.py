@@ -10,7 +10,7 @@ from zoneinfo import available_timezones
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow_columns import spans_from_arrow
+from fluvial.columnar.arrow_columns import spans_from_arrow
 from fluvial.producers.convert.time_formats import (
     AMBIGUOUS_DATE,
     AUTO,

@@ -10,8 +10,8 @@ from numbers import Number
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
-from fluvial.arguments import CheckedArguments, require_type
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments, require_type
 
 
 class FieldValue:

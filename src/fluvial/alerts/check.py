@@ -18,24 +18,24 @@ import pyarrow as pa
 from fluvial.alerts.stored import read_alerts
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.columns import longs, spans_from_strings
+from fluvial.columnar.columns import longs, spans_from_strings
+from fluvial.columnar.records import Column, Spans
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, AlertRule, Silence, ZScore
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.hashing import joined
 from fluvial.errors import PipelineError
-from fluvial.oracle.alerts import AlertChange, AlertRow, changes_of_rows
+from fluvial.parsing.timestamps import ms_from_datetime, readable_utc
+from fluvial.plan.graph import Catalog
 from fluvial.query import QueryTable, TimeRange, describe_table, parse_key, plan, read
 from fluvial.query.tables import all_series
-from fluvial.records import Column, Spans
 from fluvial.settings import Settings
-from fluvial.stream_apps.alert_corrections.messages import request_records
-from fluvial.stream_apps.operators.alert_state import series_key
-from fluvial.stream_apps.operators.alerts import WITHDRAWN
-from fluvial.timestamps import ms_from_datetime, readable_utc
+from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
+from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
+from fluvial.stream_apps.operators.alerts.state import series_key
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.verify.oracle.alerts import AlertChange, AlertRow, changes_of_rows
 
 # While the pipeline runs, a row may reach Cassandra shortly before the alert that it triggers.
 SETTLE_SECONDS = 3.0

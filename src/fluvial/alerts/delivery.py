@@ -24,13 +24,13 @@ import httpx
 from aiokafka import AIOKafkaConsumer, ConsumerRebalanceListener, ConsumerRecord, TopicPartition
 from aiokafka.errors import KafkaError, KafkaTimeoutError, NoOffsetForPartitionError, OffsetOutOfRangeError
 
-from fluvial import metrics
 from fluvial.avro.schema import DatumReader, load_schema
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, SettingsError, TransportError
-from fluvial.metrics import MetricFamily
+from fluvial.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.settings import AlertSettings, KafkaSettings
-from fluvial.timestamps import datetime_from_ms, iso_millis
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.fetch import FinishedPrefix

@@ -18,14 +18,14 @@ from fluvial.declare.alert_rules import ALERTS_TOPIC, AlertRule
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import NO_TIME
+from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.query import TimeRange, describe_table, key_text, plan, read_batches
 from fluvial.query.plan import MAX_READS
 from fluvial.query.tables import all_series
 from fluvial.settings import Settings
-from fluvial.stream_apps.alert_corrections.evaluation import StoredRows
-from fluvial.stream_apps.operators.alert_state import ALERT_ROW, AlertRows
-from fluvial.stream_apps.operators.alerts import WITHDRAWN
-from fluvial.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.stream_apps.operators.alerts.corrections.evaluation import StoredRows
+from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
+from fluvial.stream_apps.operators.alerts.state import ALERT_ROW, AlertRows
 from fluvial.transport.admin import GroupProgress
 
 POLL_SECONDS = 0.5

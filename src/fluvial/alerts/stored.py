@@ -7,9 +7,9 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.parsing.timestamps import parse_time
 from fluvial.query import TimeRange, describe_table, parse_key, plan, read
 from fluvial.query.tables import all_series
-from fluvial.timestamps import parse_time
 
 TABLE = "alerts"
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from fluvial.alerts.stored import TABLE as ALERTS
 from fluvial.api.problems import ApiError
-from fluvial.declare.graph import Catalog
-from fluvial.declare.plans import event_topic_of, lineage
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import event_topic_of, lineage
 from fluvial.query import key_text
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
 from fluvial.sql import Permissions

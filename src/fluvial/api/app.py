@@ -22,7 +22,7 @@ from fluvial.api.parameters import NoParameters
 from fluvial.api.problems import ApiError, response
 from fluvial.api.routes import live_router, rows_router, tables_router
 from fluvial.api.sql import sql_router
-from fluvial.metrics import render
+from fluvial.diagnostics.metrics import render
 
 _ABOUT = (
     "Rows that fluvial has written to Cassandra, by key and time. All routes are read-only. Times are RFC 3339, time ranges "

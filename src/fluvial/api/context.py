@@ -17,7 +17,6 @@ from fastapi.security import HTTPBearer
 from prometheus_client import CollectorRegistry
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fluvial import metrics
 from fluvial.api.access import AccessControl, ReadAccess
 from fluvial.api.declaration import DeclarationAnswer
 from fluvial.api.live import LiveHub
@@ -26,7 +25,8 @@ from fluvial.api.problems import ApiError
 from fluvial.api.reader import ApiReader
 from fluvial.api.statements import StatementRunner
 from fluvial.declare.windows import Window
-from fluvial.metrics import counter, gauge, histogram
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import counter, gauge, histogram
 
 T = TypeVar("T")
 ReadinessCheck = Callable[[], Awaitable[str | None]]

@@ -5,7 +5,7 @@ from pydantic import BaseModel, Field
 from fluvial.api.access import ReadAccess, series_by_id
 from fluvial.api.declared_graph import GraphNode, describe_graph
 from fluvial.api.declared_tables import RAW_READINGS, DeclaredTable, describe_declared_tables
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION as SHIPPED
 from fluvial.stream_apps.shipped import SENSOR_LATEST

@@ -5,8 +5,8 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.graph import Catalog
 
 NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "rule"]
 

@@ -23,10 +23,10 @@ from fluvial.aggregates import (
     Top,
 )
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.fingerprints import digest_of
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import lineage
 from fluvial.declare.windows import AlignedWindow, Calendar, Session
+from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.plans import lineage
 
 Role = Literal["count", "amount", "mean", "least", "greatest", "value", "ranking", "other"]
 WindowKind = Literal["tiling", "overlapping", "session", "latest", "event"]

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.ipc
 
 from fluvial.api.problems import ApiError
-from fluvial.tabular import escape_formulas, escape_names, time_texts
+from fluvial.output.tabular import escape_formulas, escape_names, time_texts
 
 Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
 MEDIA_TYPES: Mapping[Format, str] = {

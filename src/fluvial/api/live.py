@@ -24,14 +24,14 @@ from fluvial.api.problems import ApiError
 from fluvial.archive.events import field_array, field_type
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.records import EventColumns, Longs, RecordColumns, take
 from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import TransportError
+from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.plan.graph import Catalog
 from fluvial.query import key_text
 from fluvial.query.plan import limited
-from fluvial.records import EventColumns, Longs, RecordColumns, take
 from fluvial.settings import KafkaSettings
-from fluvial.timestamps import iso_from_ms
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deletions import blank_fields, is_deletion
 from fluvial.transport.erased import ErasedRowFilter

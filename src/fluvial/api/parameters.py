@@ -24,9 +24,9 @@ from fluvial.api.problems import ApiError
 from fluvial.declare.calendars import load_zone
 from fluvial.declare.windows import Calendar, Window
 from fluvial.errors import FluvialError
+from fluvial.parsing.timestamps import parse_time
 from fluvial.query import QueryError, TimeRange, iso, parse_key
 from fluvial.query.fill import Method
-from fluvial.timestamps import parse_time
 
 # The values of clustering columns may be long; servers accept URLs of this length.
 MAX_LENGTH = 16_384

@@ -27,14 +27,14 @@ from fluvial.api.formats import MEDIA_TYPES, Format, dumps, join_texts, json_col
 from fluvial.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.api.problems import ApiError
 from fluvial.api.reader import ApiReader
-from fluvial.arrow import KeyTextError, arrow_type
+from fluvial.columnar.arrow import KeyTextError, arrow_type
 from fluvial.declare.windows import AlignedWindow, Window
 from fluvial.errors import FluvialError
+from fluvial.output.tabular import in_zone
+from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.query import Page, Position, Query, QueryError, QueryTable, iso, plan
 from fluvial.query.fill import Fill, FillingReader, filled_table, parse_fill, seen_in_catalogue
 from fluvial.query.plan import NoAnswerError, QueryTooLargeError
-from fluvial.tabular import in_zone
-from fluvial.timestamps import datetime_from_ms, ms_from_datetime
 
 # Columns that are also read, to determine whether the response can still change.
 _SETTLED = ("window_end", "final")

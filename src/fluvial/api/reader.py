@@ -16,8 +16,8 @@ from cassandra.query import SimpleStatement
 
 from fluvial.alerts.stored import rules_with_alerts
 from fluvial.cassandra import DRIVER_ERRORS
-from fluvial.declare.graph import Catalog
 from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
 from fluvial.query import (
     Page,
     Query,

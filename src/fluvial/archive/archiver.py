@@ -17,8 +17,8 @@ from fluvial.archive.microseconds import archived_time_units, format_in_microsec
 from fluvial.archive.reader import RECORDS, Place, TimeUnit, archived_files, archived_partitions, open_file
 from fluvial.archive.storage import SCHEMA_FILE, ArchiveError, ArchiveFile, ArchiveStorage, unwritable_archive
 from fluvial.archive.writer import FILE_BYTES, GROUP_BYTES, RAW, PartitionWriter, RowFormat
-from fluvial.progress import ProgressStep, ReportProgress, no_report
-from fluvial.records import EVERY_PARTITION
+from fluvial.columnar.records import EVERY_PARTITION
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client, partition_counts, topic_ids
 from fluvial.transport.erased import NOTHING_ERASED, read_erased, without_erased

@@ -3,9 +3,9 @@
 import numpy as np
 import pyarrow as pa
 
-from fluvial.arrow import spans_to_binary
+from fluvial.columnar.arrow import spans_to_binary
+from fluvial.columnar.records import I64, U8, Mask, RecordColumns, Spans
 from fluvial.compiling import kernel
-from fluvial.records import I64, U8, Mask, RecordColumns, Spans
 from fluvial.transport.record_batches import varint
 
 CREATE_TIME, LOG_APPEND_TIME = "CreateTime", "LogAppendTime"

@@ -13,9 +13,9 @@ from fluvial.archive.cells import RECORD, to_arrow
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import Place, archived_files, check_chain, read_archive
 from fluvial.archive.storage import ArchiveStorage
+from fluvial.columnar.records import EVERY_PARTITION, I64, RecordColumns
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import TransportError
-from fluvial.progress import ProgressStep, ReportProgress, no_report
-from fluvial.records import EVERY_PARTITION, I64, RecordColumns
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.erased import read_erased, without_erased

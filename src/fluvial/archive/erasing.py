@@ -8,7 +8,7 @@ from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import Place, archived_files, archived_partitions, open_file
 from fluvial.archive.rewriting import locked_files, rewrite_file, row_groups
 from fluvial.archive.storage import ArchiveFile
-from fluvial.records import Mask
+from fluvial.columnar.records import Mask
 
 # Returns which rows of a file are to be removed.
 SelectRows = Callable[[pa.Table], Mask]

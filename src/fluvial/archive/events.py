@@ -11,12 +11,12 @@ import pyarrow.compute as pc
 from fluvial.archive.cells import RECORD
 from fluvial.archive.reader import EVENTS, RESULTS
 from fluvial.archive.writer import RowFormat
-from fluvial.arrow import spans_to_binary
-from fluvial.arrow_columns import column_to_arrow
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource
+from fluvial.columnar.arrow import spans_to_binary
+from fluvial.columnar.arrow_columns import column_to_arrow
+from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Mask, RecordColumns, Spans, StringLists, take
 from fluvial.query.plan import limited
-from fluvial.records import Column, DoubleLists, Doubles, Longs, Mask, RecordColumns, Spans, StringLists, take
 from fluvial.transport.deletions import blank_fields, is_deletion
 from fluvial.transport.erased import ErasedWindows, erased_rows
 

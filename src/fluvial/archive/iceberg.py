@@ -17,7 +17,7 @@ import pyarrow as pa
 from fluvial.archive.microseconds import milliseconds_error
 from fluvial.archive.reader import archived_files, open_file
 from fluvial.archive.storage import ArchiveError, ArchiveFile, ArchiveStorage
-from fluvial.records import EVERY_PARTITION
+from fluvial.columnar.records import EVERY_PARTITION
 
 try:
     from pyiceberg.catalog import Catalog, load_catalog

@@ -22,7 +22,7 @@ from fluvial.archive.storage import (
     partitions_in,
     unwritable_archive,
 )
-from fluvial.records import EVERY_PARTITION
+from fluvial.columnar.records import EVERY_PARTITION
 
 # An empty file with this prefix and the name of another one (without suffix): that file is replaced by one with the same
 # offsets.

@@ -16,7 +16,7 @@ from fluvial.archive.reader import ArchiveError, TimeUnit, archived_files, archi
 from fluvial.archive.rewriting import locked_files, rewrite_file
 from fluvial.archive.storage import SCHEMA_FILE, ArchiveFile, ArchiveStorage
 from fluvial.archive.writer import RowFormat
-from fluvial.records import EVERY_PARTITION
+from fluvial.columnar.records import EVERY_PARTITION
 
 # About 290,000 years. Records may have any number as their time; beyond this one, it is cut off.
 MAX_MS = (2**63 - 1) // 1000

@@ -26,7 +26,7 @@ from fluvial.archive.storage import (
     partition_path,
     partitions_in,
 )
-from fluvial.records import EVERY_PARTITION
+from fluvial.columnar.records import EVERY_PARTITION
 
 _NAME = re.compile(r"\d{20}\.parquet")
 # The date of a partition's first file, which later archivers must use for that file.

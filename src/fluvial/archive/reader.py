@@ -22,7 +22,7 @@ import pyarrow.parquet as pq
 from fluvial.archive.cells import RECORD, from_arrow
 from fluvial.archive.locations import storage_at
 from fluvial.archive.storage import ArchiveError, ArchiveFile, ArchiveStorage, partition_path
-from fluvial.records import RecordColumns, Spans
+from fluvial.columnar.records import RecordColumns, Spans
 
 __all__ = [
     "ArchiveError",

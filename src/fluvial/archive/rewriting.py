@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 from fluvial.archive.reader import RECORDS, archived_files, archived_partitions, open_file, time_unit_of, verify
 from fluvial.archive.storage import ArchiveFile, ArchiveStorage, Extent
 from fluvial.archive.writer import RAW, ChecksummedFile, parquet_writer
-from fluvial.records import EVERY_PARTITION
+from fluvial.columnar.records import EVERY_PARTITION
 
 
 def locked_files(

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Protocol
 
+from fluvial.columnar.records import EVERY_PARTITION
 from fluvial.errors import FluvialError
-from fluvial.records import EVERY_PARTITION
 
 SUFFIX = ".parquet"
 # Readers of Parquet folders ignore names that start with a dot or an underscore.

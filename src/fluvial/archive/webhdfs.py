@@ -20,9 +20,9 @@ from urllib.parse import quote
 
 import httpx
 
-from fluvial import failpoints
 from fluvial.archive.objects import StoredObject
 from fluvial.archive.storage import UNFINISHED_PREFIX, ArchiveError
+from fluvial.diagnostics import failpoints
 
 HTTP_PORT = 9870
 ATTRIBUTE = "user.fluvial"

@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from fluvial import failpoints
 from fluvial.archive.cells import MAX_BYTES, RECORD, to_arrow
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import (
@@ -32,7 +31,8 @@ from fluvial.archive.reader import (
     verify,
 )
 from fluvial.archive.storage import Extent
-from fluvial.records import I64, Mask, RecordColumns
+from fluvial.columnar.records import I64, Mask, RecordColumns
+from fluvial.diagnostics import failpoints
 
 FILE_BYTES = 256 << 20
 # The size of the unit that a reader decompresses at once.

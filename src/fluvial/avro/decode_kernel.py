@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fluvial.columnar.records import F64, I64, U8, Mask
 from fluvial.compiling import allocating, inlined, kernel, load_word, non_negative
-from fluvial.records import F64, I64, U8, Mask
 
 WIDTH = 4
 MAX_LOOPS = 16

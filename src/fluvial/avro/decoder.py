@@ -23,9 +23,8 @@ from fluvial.avro.schema import (
     writer_schema,
 )
 from fluvial.avro.transcoder import Transcoder, columnar_schema
-from fluvial.columns import read_only
-from fluvial.errors import SchemaError
-from fluvial.records import (
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.records import (
     I64,
     U8,
     Column,
@@ -38,6 +37,7 @@ from fluvial.records import (
     Spans,
     StringLists,
 )
+from fluvial.errors import SchemaError
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,10 +12,10 @@ import numpy as np
 
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.schema import ColumnLayout, ColumnSpec, column_layout, parse_type
-from fluvial.columns import read_only, spans_from_strings
+from fluvial.columnar.columns import read_only, spans_from_strings
+from fluvial.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.compiling import allocating, copy_bytes, inlined, kernel, leading_zeros, non_negative
 from fluvial.errors import SchemaError
-from fluvial.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

@@ -8,9 +8,9 @@ import numpy as np
 
 from fluvial.avro.decode_kernel import FRAME, NO_VALUE, frame_ids
 from fluvial.avro.schema import SchemaSource, UnknownSchemaError
-from fluvial.columns import read_only
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.records import I64, RecordColumns, RowError, Spans
 from fluvial.errors import SchemaError
-from fluvial.records import I64, RecordColumns, RowError, Spans
 from fluvial.transport.record_batches import header_values
 
 SCHEMA_ID_HEADER = "__value_schema_id"

@@ -11,8 +11,8 @@ from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 from confluent_kafka.schema_registry.error import SchemaRegistryError
 
 from fluvial.avro.schema import RegistryUnavailableError, UnknownSchemaError
+from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import SchemaError, SettingsError
-from fluvial.logs import mask_credentials
 from fluvial.settings import RegistrySettings
 
 COMPATIBILITY = "BACKWARD_TRANSITIVE"

@@ -22,12 +22,12 @@ from fluvial.avro.schema import (
     parse_type,
     writer_schema,
 )
-from fluvial.errors import SchemaError
-from fluvial.records import (
+from fluvial.columnar.records import (
     I64,
     RowError,
     Spans,
 )
+from fluvial.errors import SchemaError
 
 MAX_DATUM_BYTES = 1 << 20
 _KINDS = {"long": "long", "double": "double"}

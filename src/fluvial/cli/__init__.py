@@ -19,8 +19,8 @@ from typer.core import TyperCommand, TyperGroup
 
 from fluvial import __version__
 from fluvial.cli.console import print_error
+from fluvial.diagnostics.logs import is_server_unavailable
 from fluvial.errors import FluvialError
-from fluvial.logs import is_server_unavailable
 
 if TYPE_CHECKING:
     from fluvial.monitoring.servers import Server

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from fluvial.cli.options import HttpPortOption
-from fluvial.text_tables import aligned_lines
+from fluvial.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -152,8 +152,8 @@ def notify(
 
 
 def _show(found: "pa.Table", declared: set[str]) -> None:
+    from fluvial.output.tabular import printable
     from fluvial.query import iso
-    from fluvial.tabular import printable
 
     heads = ("raised", "state", "severity", "rule", "key", "measure", "value", "bound", "peak", "until")
     rows = [

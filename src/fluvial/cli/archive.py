@@ -93,7 +93,7 @@ def archive(
     from fluvial.archive.microseconds import convert_to_microseconds
     from fluvial.cli.console import columns, progress
     from fluvial.cli.settings import settings_for
-    from fluvial.progress import ProgressStep
+    from fluvial.diagnostics.progress import ProgressStep
     from fluvial.run.lifecycle import stop_on_signal
     from fluvial.transport.gaps import AcceptedGaps
 

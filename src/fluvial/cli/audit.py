@@ -10,12 +10,12 @@ import typer
 
 from fluvial.cli.console import columns, progress
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
-from fluvial.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 
 if TYPE_CHECKING:
-    from fluvial.audit.auditor import Audit, AuditedRows, RowAuditOptions
-    from fluvial.audit.ledger import LedgerLine
-    from fluvial.oracle.comparison import RowDifference
+    from fluvial.verify.audit.auditor import Audit, AuditedRows, RowAuditOptions
+    from fluvial.verify.audit.ledger import LedgerLine
+    from fluvial.verify.oracle.comparison import RowDifference
 
 WRONG, UNKNOWN = 1, 2
 SINK_SECONDS = 30.0
@@ -95,11 +95,11 @@ def audit(
 
     Example: fluvial audit sensor_minute --recompute --sample 100
     """
-    from fluvial.audit.auditor import Auditor
     from fluvial.cli.console import print_error
     from fluvial.cli.settings import settings_for
     from fluvial.errors import FluvialError
     from fluvial.stream_apps.loading import load_catalog
+    from fluvial.verify.audit.auditor import Auditor
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
     given = [name for name, value in only.items() if value is not None] + ["--replicas"] * replicas
@@ -138,10 +138,10 @@ def _row_options(
     wait: float,
 ) -> "RowAuditOptions":
 
-    from fluvial.audit.auditor import RowAuditOptions
-    from fluvial.audit.log import RowSelection
-    from fluvial.oracle.recompute import WindowStarts
-    from fluvial.timestamps import parse_time
+    from fluvial.parsing.timestamps import parse_time
+    from fluvial.verify.audit.auditor import RowAuditOptions
+    from fluvial.verify.audit.log import RowSelection
+    from fluvial.verify.oracle.recompute import WindowStarts
 
     now = datetime.now(UTC)
     begin, end = (None if text is None else ms_from_datetime(parse_time(text, now)) for text in bounds)
@@ -362,9 +362,9 @@ def ledger(
 
     Example: fluvial ledger --by-partition
     """
-    from fluvial.audit.ledger import read_ledger
     from fluvial.cli.settings import settings_for
     from fluvial.stream_apps.loading import load_catalog
+    from fluvial.verify.audit.ledger import read_ledger
 
     settings = settings_for({})
     lines = read_ledger(settings, load_catalog(settings))
@@ -378,7 +378,7 @@ def ledger(
 
 
 def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
-    from fluvial.audit.ledger import describe_joins
+    from fluvial.verify.audit.ledger import describe_joins
 
     rows: dict[tuple[str, str], list[int]] = {}
     wrong: set[tuple[str, str]] = set()

@@ -7,8 +7,8 @@ import typer
 from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive
 
 if TYPE_CHECKING:
-    from fluvial.change.plan import ChangePlan, PlanOptions
-    from fluvial.declare.graph import Catalog
+    from fluvial.correct.rebuild.plan import ChangePlan, PlanOptions
+    from fluvial.plan.graph import Catalog
     from fluvial.run.applying import Applied
     from fluvial.settings import Settings
 
@@ -63,7 +63,7 @@ def plan(
     import json
     from dataclasses import asdict
 
-    from fluvial.change.plan import PlanOptions
+    from fluvial.correct.rebuild.plan import PlanOptions
 
     _, _, changes = _plan(archive, PlanOptions(incomplete, _names(rebuild), drop_removed, keep_copies=keep_copies))
     if output == "json":
@@ -106,9 +106,9 @@ def apply(
     Example: fluvial apply
     Example: fluvial apply --rebuild sensor_hour --archive /srv/archive
     """
-    from fluvial.change import UnfinishedError
-    from fluvial.change.plan import PlanOptions
     from fluvial.cli.console import print_error, progress
+    from fluvial.correct.rebuild import UnfinishedError
+    from fluvial.correct.rebuild.plan import PlanOptions
     from fluvial.run.applying import Application
 
     options = PlanOptions(incomplete, _names(rebuild), drop_removed, waits=wait, keep_copies=keep_copies)
@@ -140,8 +140,8 @@ def _names(text: str) -> tuple[str, ...]:
 def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, ChangePlan]":
     from dataclasses import replace
 
-    from fluvial.change.plan import plan_changes
     from fluvial.cli.settings import settings_for
+    from fluvial.correct.rebuild.plan import plan_changes
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.admin import admin_client, group_members
 

@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from fluvial.text_tables import aligned_lines
+from fluvial.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
+    from fluvial.diagnostics.progress import ProgressStep, ReportProgress
     from fluvial.producers.files.importing import FileProgress
-    from fluvial.progress import ProgressStep, ReportProgress
 
 MAX_FILE_BARS = 10
 

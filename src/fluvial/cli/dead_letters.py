@@ -8,7 +8,7 @@ import typer
 
 from fluvial.cli.console import columns
 from fluvial.cli.options import YesOption
-from fluvial.timestamps import datetime_from_ms, iso_millis, ms_from_datetime
+from fluvial.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -295,7 +295,7 @@ def _filter(
 ) -> "DeadLetterFilter":
 
     from fluvial.dead_letters.letters import DeadLetterError, DeadLetterFilter, parse_at
-    from fluvial.timestamps import parse_time
+    from fluvial.parsing.timestamps import parse_time
 
     now = datetime.now(UTC)
     if at and len(topics or []) != 1:

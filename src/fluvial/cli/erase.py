@@ -36,7 +36,7 @@ def erase(
     """
     from fluvial.cli.console import columns, progress
     from fluvial.cli.settings import settings_for
-    from fluvial.erasure import Erasure
+    from fluvial.correct.erase import Erasure
     from fluvial.stream_apps.loading import load_catalog
 
     name, value = _chosen(author, sensor, key)

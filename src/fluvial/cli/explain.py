@@ -7,9 +7,9 @@ import typer
 from fluvial.cli.options import TextOrJsonOption
 
 if TYPE_CHECKING:
-    from fluvial.declare.graph import Catalog
     from fluvial.declare.pipelines import Pipeline
     from fluvial.declare.topics import Topic
+    from fluvial.plan.graph import Catalog
 
 
 def register(app: typer.Typer) -> None:
@@ -140,7 +140,7 @@ def _topic_lines(topic: dict[str, Any]) -> list[str]:
 
 
 def _source_lines(source: dict[str, Any]) -> list[str]:
-    from fluvial.text_tables import aligned_lines
+    from fluvial.output.text_tables import aligned_lines
 
     facts = {
         "copy of": f"{source['topic']}, {source['format']}",
@@ -153,7 +153,7 @@ def _source_lines(source: dict[str, Any]) -> list[str]:
 
 
 def _reader_lines(readers: list[dict[str, Any]]) -> list[str]:
-    from fluvial.text_tables import aligned_lines
+    from fluvial.output.text_tables import aligned_lines
 
     lines = []
     for reader in readers:

@@ -5,16 +5,16 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from fluvial.declare.plans import event_topics_of
+from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.output.text_tables import aligned_lines
+from fluvial.plan.plans import event_topics_of
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
 from fluvial.producers.files.importing import Series
-from fluvial.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
-from fluvial.text_tables import aligned_lines
 
 if TYPE_CHECKING:
-    from fluvial.declare.graph import Catalog
+    from fluvial.plan.graph import Catalog
     from fluvial.producers.files.suggest.commands import Suggestion
 
 MAX_WIDTH = 40

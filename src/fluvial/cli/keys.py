@@ -44,7 +44,7 @@ def add(
     Example: fluvial keys add visitors --read sensor_hour --expires 90d
     """
     from fluvial.cli.settings import settings_for
-    from fluvial.timestamps import iso
+    from fluvial.parsing.timestamps import iso
 
     until = _expiry(expires) if expires else None
     settings = settings_for({})
@@ -67,7 +67,7 @@ def add(
 def _expiry(text: str) -> "datetime":
     from datetime import UTC, datetime, timedelta
 
-    from fluvial.timestamps import TimeFormatError, parse_duration_ms, parse_time
+    from fluvial.parsing.timestamps import TimeFormatError, parse_duration_ms, parse_time
 
     now = datetime.now(UTC)
     try:

@@ -11,8 +11,8 @@ from fluvial.cli.options import any_path
 if TYPE_CHECKING:
     import pyarrow as pa
 
-    from fluvial.declare.graph import Catalog
     from fluvial.declare.lookups import Lookup
+    from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
 
 NameArgument = Annotated[str, typer.Argument(help="A declared lookup, e.g. meters.")]
@@ -178,7 +178,7 @@ def show(
     """
     from fluvial.declare.lookups import DELETED
     from fluvial.lookups.versions import effective_versions, valid_at
-    from fluvial.timestamps import iso_from_ms
+    from fluvial.parsing.timestamps import iso_from_ms
 
     time_ms = _milliseconds(at)
     settings, catalog, lookup = _find(name)
@@ -226,7 +226,7 @@ def _find(name: str) -> "tuple[Settings, Catalog, Lookup]":
 def _milliseconds(text: str) -> int:
     from datetime import UTC, datetime
 
-    from fluvial.timestamps import ms_from_datetime, parse_time
+    from fluvial.parsing.timestamps import ms_from_datetime, parse_time
 
     return ms_from_datetime(parse_time(text, datetime.now(UTC)))
 
@@ -270,7 +270,7 @@ def _store(settings: "Settings", lookup: "Lookup", stored: "pa.Table", version: 
 
 
 def _print(table: "pa.Table", output: Format) -> None:
-    from fluvial import tabular
+    from fluvial.output import tabular
 
     sys.stdout.flush()
     tabular.write(table, output, sys.stdout.buffer)

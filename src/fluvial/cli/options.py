@@ -109,7 +109,7 @@ def partition_range(text: str | None) -> range:
     Raises:
         BadParameter: it is malformed or empty.
     """
-    from fluvial.records import EVERY_PARTITION
+    from fluvial.columnar.records import EVERY_PARTITION
 
     if text is None:
         return EVERY_PARTITION
@@ -256,10 +256,10 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     """
     from datetime import UTC, timedelta, tzinfo
 
+    from fluvial.parsing.timestamps import parse_time
     from fluvial.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
     from fluvial.query.fill import filled_table
     from fluvial.query.plan import ALL_TIME
-    from fluvial.timestamps import parse_time
 
     zone: tzinfo = UTC
     if request.zone is not None:

@@ -195,7 +195,7 @@ def push(
 
 
 def _explain_waiting(client: "Client", urls: list[str], buffer: Path) -> None:
-    from fluvial.logs import mask_credentials
+    from fluvial.diagnostics.logs import mask_credentials
 
     where = mask_credentials(" or ".join(urls))
     typer.echo(

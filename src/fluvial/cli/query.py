@@ -166,7 +166,7 @@ def format_of(output: Path | None) -> Format:
     """Return the format for a file name."""
     if output is None:
         return "table"
-    from fluvial.plotting import IMAGE_FORMATS
+    from fluvial.output.plotting import IMAGE_FORMATS
     from fluvial.query import QueryError
 
     suffix = output.suffix.lower()
@@ -181,8 +181,8 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
     Raises:
         QueryError: it would.
     """
+    from fluvial.output.tabular import BINARY
     from fluvial.query import QueryError
-    from fluvial.tabular import BINARY
 
     if output is not None and output.suffix.lower() in _WORKBOOKS:
         raise QueryError(
@@ -201,8 +201,8 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
 
     from fluvial.cassandra import connected
     from fluvial.cli.query import draw_in_terminal
+    from fluvial.output.tabular import atomic_file, in_zone, readable_columns, write
     from fluvial.query.reader import schema_of
-    from fluvial.tabular import atomic_file, in_zone, readable_columns, write
 
     windows = declared_windows(settings, request)
     # Programs read the other formats, and get UTC unless they ask for a zone.
@@ -254,7 +254,7 @@ def write_stream(batches: "Iterator[pa.RecordBatch]", schema: "pa.Schema", fmt: 
     """Write rows to a file or to stdout as they arrive, in any format except ``table``; return their number."""
     import sys
 
-    from fluvial.tabular import atomic_file, write_batches
+    from fluvial.output.tabular import atomic_file, write_batches
 
     if output is None:
         return write_batches(batches, schema, fmt, sys.stdout.buffer)
@@ -327,7 +327,7 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
     from rich.console import Console
     from rich.text import Text
 
-    from fluvial.plotting import BAND, DOT, draw_text, plot_series
+    from fluvial.output.plotting import BAND, DOT, draw_text, plot_series
 
     size = shutil.get_terminal_size((100, 30))
     console = Console(highlight=False, soft_wrap=True)
@@ -347,7 +347,7 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
 
 
 def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", output: Path, title: str | None) -> None:
-    from fluvial.plotting import draw_image
+    from fluvial.output.plotting import draw_image
 
     lines = _series(data, query)
     shown = title or (f"{query.table.name} {lines[0][0]}" if len(lines) == 1 else query.table.name)
@@ -394,7 +394,7 @@ def _only(rows: "pa.Table", named: "Mapping[str, Any]") -> "pa.Table":
 
 
 def _check_series_count(series: int) -> None:
-    from fluvial.plotting import PlotError
+    from fluvial.output.plotting import PlotError
 
     if series > MAX_SERIES:
         raise PlotError(f"{series} series in one image", hint=f"select at most {MAX_SERIES}")
@@ -523,7 +523,7 @@ def _with_text(found: "pa.Table") -> "pa.Table":
 def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
     import pyarrow as pa
 
-    from fluvial.arrow import UTC_MS
+    from fluvial.columnar.arrow import UTC_MS
     from fluvial.query.tables import all_series
 
     rows = []
@@ -560,6 +560,6 @@ def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table"
 def _show(found: "pa.Table", fmt: ListFormat) -> None:
     import sys
 
-    from fluvial.tabular import write
+    from fluvial.output.tabular import write
 
     write(found, fmt, sys.stdout.buffer)

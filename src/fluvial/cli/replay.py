@@ -6,13 +6,13 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fluvial.cli.options import HttpPortOption, YesOption, existing_archive, warn_without_effect
-from fluvial.timestamps import iso_from_ms, ms_from_datetime
+from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime
 
 if TYPE_CHECKING:
-    from fluvial.replay.plan import ReplayPlan
-    from fluvial.replay.recompute import Lateness
-    from fluvial.replay.run import ReplaySummary
-    from fluvial.replay.side_tables import SideTableComparison
+    from fluvial.correct.replay.plan import ReplayPlan
+    from fluvial.correct.replay.recompute import Lateness
+    from fluvial.correct.replay.run import ReplaySummary
+    from fluvial.correct.replay.side_tables import SideTableComparison
 
 # The rows are published, but no sink has written them.
 EXIT_NOT_IN_TABLE = 3
@@ -81,13 +81,13 @@ def replay(
 
     from fluvial.cli.console import progress
     from fluvial.cli.settings import settings_for
+    from fluvial.correct.replay.plan import ReplayRequest
+    from fluvial.correct.replay.records import ReplayError
+    from fluvial.correct.replay.run import ReplayRun
+    from fluvial.diagnostics.progress import ProgressMetrics
     from fluvial.monitoring.health import monitored
-    from fluvial.progress import ProgressMetrics
-    from fluvial.replay.plan import ReplayRequest
-    from fluvial.replay.records import ReplayError
-    from fluvial.replay.run import ReplayRun
+    from fluvial.parsing.timestamps import parse_time
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.timestamps import parse_time
 
     if start is None and not resume:
         raise ReplayError("--from is missing", hint=f"for example `fluvial replay {pipeline} --from -1d --dry-run`")
@@ -131,7 +131,7 @@ def replay(
 
 
 def _lateness(text: str) -> "Lateness":
-    from fluvial.timestamps import parse_duration_ms
+    from fluvial.parsing.timestamps import parse_duration_ms
 
     return "declared" if text == "declared" else "unlimited" if text == "unlimited" else parse_duration_ms(text)
 
@@ -211,7 +211,7 @@ def compare(
     Example: fluvial compare sensor_minute fixed
     """
     from fluvial.cli.settings import settings_for
-    from fluvial.replay.side_tables import drop_side_table
+    from fluvial.correct.replay.side_tables import drop_side_table
 
     settings = settings_for({})
     found = _compared(table, suffix, start, end)
@@ -247,7 +247,7 @@ def promote(
 
     from fluvial.cli.console import progress
     from fluvial.cli.settings import settings_for
-    from fluvial.replay.side_tables import drop_side_table, promote_rows, wait_for_table
+    from fluvial.correct.replay.side_tables import drop_side_table, promote_rows, wait_for_table
     from fluvial.stream_apps.loading import load_catalog
 
     settings = settings_for({})
@@ -281,8 +281,8 @@ def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "S
     from datetime import UTC, datetime
 
     from fluvial.cli.settings import settings_for
-    from fluvial.replay.side_tables import compare_side_table
-    from fluvial.timestamps import parse_time
+    from fluvial.correct.replay.side_tables import compare_side_table
+    from fluvial.parsing.timestamps import parse_time
 
     now = datetime.now(UTC)
     begin, until = (None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))

@@ -7,7 +7,7 @@ import typer
 from fluvial.cli.options import HttpPortOption
 
 if TYPE_CHECKING:
-    from fluvial.declare.graph import Catalog
+    from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
 
 EXIT_INTERRUPTED = 130
@@ -53,7 +53,7 @@ def run(
 
     from fluvial.cli.console import progress
     from fluvial.cli.settings import settings_for
-    from fluvial.replay.records import check_generation
+    from fluvial.correct.replay.records import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.together import run_together, run_until_caught_up
     from fluvial.stream_apps.loading import load_catalog
@@ -99,7 +99,7 @@ def worker(
     Example: fluvial worker --pipelines sensor_minute,sensor_hour
     """
     from fluvial.cli.settings import settings_for
-    from fluvial.replay.records import check_generation
+    from fluvial.correct.replay.records import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.worker import run_worker
     from fluvial.stream_apps.loading import load_catalog
@@ -265,10 +265,10 @@ def _test_message(settings: "Settings", catalog: "Catalog", mqtt_topic: str) -> 
     import sys
     from dataclasses import replace
 
+    from fluvial.parsing.timestamps import iso
     from fluvial.producers.event_topics import event_topic
     from fluvial.producers.gateway.mqtt_routes import events_of_message
     from fluvial.run.gateway import gateway_routes
-    from fluvial.timestamps import iso
 
     prefix = settings.kafka.topic_prefix
     declared = [event_topic(catalog, t.name) for t in catalog.topics if t.role == "events"]

@@ -19,8 +19,8 @@ def register(app: typer.Typer) -> None:
 
 def settings_for(flags: Mapping[str, Any]) -> "Settings":
     """Load the settings with a command's options applied, and set up logging."""
-    from fluvial import failpoints
-    from fluvial.logs import set_up_logging
+    from fluvial.diagnostics import failpoints
+    from fluvial.diagnostics.logs import set_up_logging
     from fluvial.settings import load_settings, secrets_of
 
     settings = load_settings(flags)
@@ -31,7 +31,7 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
 
 def query_settings() -> "Settings":
     """Load the settings of ``fluvial query``, which rarely logs and should start quickly."""
-    from fluvial.logs import defer_logging
+    from fluvial.diagnostics.logs import defer_logging
     from fluvial.settings import load_settings, secrets_of
 
     settings = load_settings()

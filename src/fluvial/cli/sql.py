@@ -47,8 +47,8 @@ def sql(
     import sys
 
     from fluvial.cli.settings import settings_for
+    from fluvial.output.tabular import BINARY
     from fluvial.sql import Options, StatementError, connect
-    from fluvial.tabular import BINARY
 
     settings = settings_for({"sql.timeout_seconds": timeout})
     form = fmt or format_of(output)
@@ -103,8 +103,8 @@ def print_result(database: "Database", statement: str, options: "Options", fmt: 
     from contextlib import ExitStack
     from dataclasses import replace
 
+    from fluvial.output.tabular import atomic_file, write
     from fluvial.sql import LimitError
-    from fluvial.tabular import atomic_file, write
 
     with ExitStack() as stack:
         # A progress bar would be drawn between the rows that a terminal gets.

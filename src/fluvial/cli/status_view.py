@@ -11,15 +11,15 @@ from typing import TYPE_CHECKING
 
 from fluvial.cli.console import columns
 from fluvial.cluster import ServerStatus
+from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
-from fluvial.logs import mask_credentials
 from fluvial.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
-from fluvial.timestamps import datetime_from_ms
+from fluvial.parsing.timestamps import datetime_from_ms
 
 if TYPE_CHECKING:
-    from fluvial.audit.repairs import RepairCounts
     from fluvial.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.settings import Settings
+    from fluvial.verify.audit.repairs import RepairCounts
 
 # The web page uses the same limit.
 LATE_SECONDS = 60.0
@@ -30,8 +30,8 @@ def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
     topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
     if not any(topic.name.endswith(".late") and topic.records for topic in topics):
         return []
-    from fluvial.audit.repairs import read_repairs
     from fluvial.stream_apps.loading import load_catalog
+    from fluvial.verify.audit.repairs import read_repairs
 
     try:
         return read_repairs(settings, load_catalog(settings))

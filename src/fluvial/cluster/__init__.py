@@ -2,6 +2,6 @@
 
 from fluvial.cluster.local import LocalCluster, ServerStatus
 from fluvial.cluster.state import ClusterSpec
-from fluvial.progress import ProgressStep, ReportProgress
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 
 __all__ = ["ClusterSpec", "LocalCluster", "ProgressStep", "ReportProgress", "ServerStatus"]

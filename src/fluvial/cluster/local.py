@@ -44,8 +44,8 @@ from fluvial.cluster.state import (
     settings_of,
     write_state,
 )
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import ClusterError
-from fluvial.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import CLUSTER_FILE, Settings
 
 GRACE_SECONDS = 10.0

@@ -2,8 +2,8 @@
 
 from fluvial.avro.registry import Registry
 from fluvial.dead_letters.letters import TOO_LARGE_TO_KEEP, StoredDeadLetter
-from fluvial.declare.graph import Catalog
 from fluvial.declare.topics import SOURCE_SUFFIX
+from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Conversion, Converter, new_converter
 from fluvial.settings import Settings
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -15,6 +15,7 @@ from typing import Any
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.avro.registry import Registry
+from fluvial.columnar.records import RecordColumns
 from fluvial.dead_letters.external import ExternalLetters
 from fluvial.dead_letters.letters import (
     DeadLetterError,
@@ -25,12 +26,11 @@ from fluvial.dead_letters.letters import (
     TopicConfigs,
     state_of,
 )
-from fluvial.declare.graph import Catalog
-from fluvial.declare.plans import TopicPlan
 from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import TopicPlan
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.records import RecordColumns
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.selection import find_unusable
 from fluvial.transport.admin import partition_counts

@@ -11,9 +11,9 @@ from confluent_kafka.admin import ConfigResource, OffsetSpec
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumReader, load_schema
-from fluvial.declare.graph import DEAD_LETTER
 from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.errors import FluvialError, SchemaError
+from fluvial.plan.graph import DEAD_LETTER
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client

@@ -12,7 +12,6 @@ from typing import Protocol, TypeVar
 
 from confluent_kafka import KafkaError, KafkaException, Producer
 
-from fluvial import failpoints
 from fluvial.dead_letters.external import ExternalLetters
 from fluvial.dead_letters.letters import (
     PROVENANCE,
@@ -33,6 +32,7 @@ from fluvial.dead_letters.letters import (
     state_of,
 )
 from fluvial.declare.topics import SOURCE_SUFFIX
+from fluvial.diagnostics import failpoints
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client

@@ -1,1 +1,1 @@
-"""Declarations of topics, windows, pipelines and alert rules, and the graph that follows from them."""
+"""What users write: topics, windows, pipelines and alert rules. `fluvial.plan` derives the rest."""

@@ -9,9 +9,9 @@ from decimal import Decimal
 from numbers import Real
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
-from fluvial.arguments import CheckedArguments, invalid_argument, require_type
 from fluvial.declare.durations import HOUR_MS, Duration, convert_durations
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments, invalid_argument, require_type
 
 ALERTS_TOPIC = "fluvial.alerts"
 ALERT = "fluvial.Alert"

@@ -5,8 +5,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal, NoReturn, get_args
 
-from fluvial.arguments import CheckedArguments
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments
 
 Format = Literal["json", "avro", "protobuf"]
 TimeUnit = Literal["auto", "s", "ms", "us", "ns"]

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
-from fluvial.arguments import CheckedArguments
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

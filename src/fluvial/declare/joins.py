@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from fluvial.arguments import CheckedArguments
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.durations import DAY_MS, Duration, convert_durations, format_duration
 from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments
 
 JOIN_SUFFIX = ".join"
 RIGHT_PREFIX = "right_"

@@ -5,10 +5,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Literal, get_args
 
-from fluvial.arguments import CheckedArguments, invalid_argument
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.functions import FIELD_NAME
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments, invalid_argument
 
 LookupType = Literal["string", "long", "double", "boolean"]
 

@@ -1,6 +1,6 @@
 """Declarations of pipelines: source, key, window, aggregates and table. Frozen data that only checks itself.
 
-What depends on schemas or on other declarations is decided and checked in `fluvial.declare.graph`.
+What depends on schemas or on other declarations is decided and checked in `fluvial.plan.graph`.
 """
 
 from collections.abc import Mapping, Sequence
@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 from fluvial.aggregates import Aggregate, OrderedAggregate, Top
 from fluvial.aggregates.base import SketchAggregate
 from fluvial.aggregates.named import NamedAggregates, expand_short_form
-from fluvial.arguments import CheckedArguments, require_type
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import DEFAULT_TRUE, NO_EFFECT_ON_STATE, DefaultInt, DefaultStr, DefaultTuple, is_default
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, convert_durations
@@ -22,6 +21,7 @@ from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
 from fluvial.declare.topics import REPARTITION_SUFFIX, Names, Topic, field_names
 from fluvial.declare.windows import AlignedWindow, Session, Window
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments, require_type
 
 # Identifies rekeyed records only by their origin: (upstream_partition, upstream_offset, upstream_index).
 UPSTREAM_IDENTITY = ("upstream_offset",)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, ClassVar, Literal, NamedTuple, TypeVar
 
 import numpy as np
 
-from fluvial.arguments import CheckedArguments
 from fluvial.declare.calendars import CYCLE_MS, I64, UNITS, calendar_edges, window_around
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.durations import (
@@ -21,6 +20,7 @@ from fluvial.declare.durations import (
     format_timedelta,
 )
 from fluvial.errors import PipelineError
+from fluvial.parsing.arguments import CheckedArguments
 
 Times = TypeVar("Times", int, I64)
 

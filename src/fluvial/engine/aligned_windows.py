@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.fold import WindowArrays, emit_early, fold, rebuild_table
@@ -41,7 +42,6 @@ from fluvial.engine.rows import Rows
 from fluvial.engine.sets import place_sets, take_sets
 from fluvial.engine.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
-from fluvial.records import I64
 
 FEWEST_WINDOWS, FEWEST_ENDS = 256, 64
 

@@ -5,8 +5,8 @@ Both only decide when a row is written, never its values, so no checkpoint has t
 
 import numpy as np
 
+from fluvial.columnar.records import I64, Mask
 from fluvial.engine.layout import grown, no_places
-from fluvial.records import I64, Mask
 
 
 class KeyChanges:

@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel, non_negative, prefetch
 from fluvial.engine.clock import append
 from fluvial.engine.grid import end_of, last_start
@@ -33,7 +34,6 @@ from fluvial.engine.loop import ADVANCE, count_late, main_loop
 from fluvial.engine.regions import free_region
 from fluvial.engine.sets import is_repeated, open_identities, places_needed, prefetch_identity
 from fluvial.engine.tape import write_row, write_step
-from fluvial.records import I64
 
 # How many records ahead the key, its window, and the window's sets are requested from memory.
 AHEAD_KEY, AHEAD_WINDOW, AHEAD_SETS = 24, 16, 8

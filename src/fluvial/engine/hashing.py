@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columns import read_only
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.records import I64, U8, Spans
 from fluvial.compiling import allocating, copy_bytes, inlined, kernel, load_word, non_negative, prefetch
 from fluvial.engine.layout import CACHED_KEYS, Names
-from fluvial.records import I64, U8, Spans
 
 _P1 = np.uint64(0x9E3779B185EBCA87)
 _P2 = np.uint64(0xC2B2AE3D27D4EB4F)

@@ -4,11 +4,11 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
-from fluvial.columns import longs, read_only, repeat_text
+from fluvial.columnar.columns import longs, read_only, repeat_text
+from fluvial.columnar.records import I64, U8, Column, Longs, Spans
 from fluvial.compiling import kernel, non_negative
 from fluvial.engine.hashing import Interner, joined
 from fluvial.engine.layout import grown, no_places
-from fluvial.records import I64, U8, Column, Longs, Spans
 
 # The length of −2⁶³.
 _DIGITS = 20

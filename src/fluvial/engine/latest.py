@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64, Column, take
 from fluvial.compiling import inlined, kernel, non_negative, prefetch
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators.base import Extent
@@ -40,7 +41,6 @@ from fluvial.engine.open_windows import OpenWindows, new_clocks
 from fluvial.engine.rows import Late, Rows
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
-from fluvial.records import I64, Column, take
 
 # `published`: the rows of all events before this offset are published. `changed`: how many keys the batch has changed.
 LATEST_STATE = fields(

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.records import I64, U8
+from fluvial.columnar.records import I64, U8
 
 # Earlier than any event: the time of a key or partition without events.
 NO_TIME = -(1 << 62)

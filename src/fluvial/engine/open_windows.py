@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64, Column
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.accumulators.base import Extent, Inputs
@@ -34,7 +35,6 @@ from fluvial.engine.layout import (
 )
 from fluvial.engine.rows import Late, Rows, concat_rows
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
-from fluvial.records import I64, Column
 
 # The output of one call of the main loop. It fits a usual batch: each further call runs all aggregates once more, and
 # repeats early rows that one call would have replaced.

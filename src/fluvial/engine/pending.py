@@ -5,8 +5,8 @@ Times are seconds of the caller's clock. They only decide when a row is written,
 
 import numpy as np
 
+from fluvial.columnar.records import I64
 from fluvial.engine.layout import Table, grown
-from fluvial.records import I64
 
 _WINDOW = np.dtype([("count_in_row", "<i8"), ("pending_since", "<f8")])
 

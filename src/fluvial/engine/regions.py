@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel, load_word, prefetch, store_word
 from fluvial.engine.hashing import mix
 from fluvial.engine.layout import (
@@ -24,7 +25,6 @@ from fluvial.engine.layout import (
     mapped,
 )
 from fluvial.engine.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
-from fluvial.records import I64
 
 PLACE_BYTES = ENTRY.itemsize
 SMALLEST_ARENA = 1 << 12

@@ -10,13 +10,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates import Distinct, Quantile
-from fluvial.columns import repeat_text
+from fluvial.columnar.columns import repeat_text
+from fluvial.columnar.records import I64
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.accumulators.base import UNKNOWN_VALUE, RecordAccumulator
 from fluvial.engine.hashing import Interner
 from fluvial.engine.regions import Regions, ranges
 from fluvial.engine.snapshots import SnapshotBuffer, arrays_of, field_names, part_of, with_prefix
-from fluvial.records import I64
 
 Arrays = Mapping[str, NDArray[Any]]
 

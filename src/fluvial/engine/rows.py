@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columns import concat_columns
+from fluvial.columnar.columns import concat_columns
+from fluvial.columnar.records import I64, Column, take
 from fluvial.engine.layout import Table
-from fluvial.records import I64, Column, take
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.accumulators.ordered import Readings
@@ -44,7 +45,6 @@ from fluvial.engine.sessions import (
 )
 from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, store_table
 from fluvial.engine.tape import Tape
-from fluvial.records import I64
 
 FEWEST_SESSIONS, FEWEST_EVENTS, FEWEST_IDENTITIES, FEWEST_STEPS = 256, 1024, 1 << 12, 1 << 15
 

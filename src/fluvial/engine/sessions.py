@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel
 from fluvial.engine.clock import append
 from fluvial.engine.hashing import mix
@@ -15,7 +16,6 @@ from fluvial.engine.layout import ADD, BY_KEY, EVENTS, HEAP, IDENTITIES, NO_TIME
 from fluvial.engine.loop import ADVANCE, count_late, main_loop
 from fluvial.engine.regions import sort_by
 from fluvial.engine.tape import write_row, write_step
-from fluvial.records import I64
 
 # The first rows of `SessionArrays.tape_inputs`.
 TIME, KEY_ID, FIRST_INPUT = range(3)

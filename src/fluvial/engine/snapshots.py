@@ -12,9 +12,9 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64
 from fluvial.engine.layout import Table, as_records, as_words, mapped
 from fluvial.errors import CheckpointError
-from fluvial.records import I64
 
 BLOCK_BYTES = 128 << 10
 _PAGE, _LINE = 4096, 64

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.engine.hashing import compact_strings
 from fluvial.engine.snapshots import part_of, with_prefix
-from fluvial.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 
 _KINDS: Mapping[str, type[Column]] = {kind.__name__: kind for kind in (Spans, Doubles, Longs, StringLists, DoubleLists)}
 

@@ -11,9 +11,9 @@ kernel of its own, so no combination of aggregates has to be compiled.
 
 from dataclasses import dataclass
 
+from fluvial.columnar.records import I64
 from fluvial.compiling import inlined
 from fluvial.engine.layout import CLOSE, EMIT, Table
-from fluvial.records import I64
 
 
 @dataclass(frozen=True, slots=True)

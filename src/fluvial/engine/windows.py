@@ -11,6 +11,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates.named import state_column
+from fluvial.columnar.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spans, is_null
 from fluvial.declare.pipelines import UPSTREAM_IDENTITY, Pipeline
 from fluvial.declare.windows import Latest, Session, Window
 from fluvial.engine.aligned_windows import AlignedWindows
@@ -38,7 +39,6 @@ from fluvial.engine.rows import Late, Rows
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
 from fluvial.errors import PipelineError
-from fluvial.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spans, is_null
 
 # Multiplying by an odd number loses no bits.
 _ODD = np.int64(0x2545F4914F6CDD1D)

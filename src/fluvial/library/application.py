@@ -20,6 +20,7 @@ from fluvial.library.events import EventData
 from fluvial.library.publishing import EventPublisher
 from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
+from fluvial.parsing.timestamps import EARLIEST, parse_time
 from fluvial.provision import ProvisioningReport
 from fluvial.provision.deployment import provision
 from fluvial.query import TimeRange, describe_table, plan, read
@@ -27,7 +28,6 @@ from fluvial.query.plan import Order
 from fluvial.settings import Settings, settings_from
 from fluvial.sql import Database
 from fluvial.stream_apps.loading import load_catalog, try_user_code
-from fluvial.timestamps import EARLIEST, parse_time
 
 Key = str | int | Sequence[str | int]
 

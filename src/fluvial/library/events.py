@@ -8,13 +8,13 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import pyarrow as pa
 
+from fluvial.columnar.records import I64, Column, Longs, Spans
 from fluvial.errors import FluvialError
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import convert_column
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, column_from_json
-from fluvial.records import I64, Column, Longs, Spans
 
 SHOWN_REASONS = 3
 

@@ -6,10 +6,10 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
 from fluvial.avro.registry import Registry
-from fluvial.declare.graph import Catalog
 from fluvial.errors import PipelineError
 from fluvial.library.events import EventData, EventRecords, encode_events
 from fluvial.lookups import find_lookup
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.gateway.lookups import version_validators

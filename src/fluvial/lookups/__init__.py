@@ -1,8 +1,8 @@
 """The stored versions of lookups: one topic each, with one partition and without retention."""
 
-from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import Lookup
 from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
 
 
 class LookupsError(FluvialError):

@@ -12,7 +12,7 @@ from fluvial.declare.lookups import starts_topic
 from fluvial.declare.pipelines import Pipeline
 from fluvial.lookups.log import LookupLog
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.operators.lookups import Lookups
+from fluvial.stream_apps.operators.lookup.enrichment import Lookups
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import Deployment
 from fluvial.transport.messages import read_to_end, write_records

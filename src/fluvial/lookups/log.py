@@ -14,13 +14,13 @@ from confluent_kafka.admin import OffsetSpec
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
-from fluvial.columns import concat_columns
-from fluvial.declare.lookup_plans import version_schema
+from fluvial.columnar.columns import concat_columns
+from fluvial.columnar.records import I64, Column, RecordColumns, take
 from fluvial.declare.lookups import Lookup
 from fluvial.errors import ProvisioningError, TransportError
-from fluvial.records import I64, Column, RecordColumns, take
+from fluvial.plan.lookup_plans import version_schema
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.operators.lookup_table import LookupTable
+from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_ids
 from fluvial.transport.erased import read_erased, without_erased
 from fluvial.transport.messages import SILENCE_SECONDS, columns_of

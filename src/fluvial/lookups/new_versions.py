@@ -6,9 +6,11 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pyarrow as pa
 
+from fluvial.columnar.records import Column, Spans
 from fluvial.declare.lookups import DELETED, VALID_FROM, VALID_TO, Lookup
 from fluvial.lookups import LookupsError
 from fluvial.lookups.versions import equals_previous, sort_versions, to_arrow
+from fluvial.parsing.timestamps import iso
 from fluvial.producers.convert.privacy import PrivacyRules
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import convert_column
@@ -18,8 +20,6 @@ from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import Chunk, SourceFile, list_names
 from fluvial.producers.lookup_versions import complete_versions, version_fields
-from fluvial.records import Column, Spans
-from fluvial.timestamps import iso
 
 # Columns that say where a version is from. No field of a lookup has two underscores.
 _FILE, _LINE = "__file", "__line"

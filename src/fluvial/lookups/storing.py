@@ -6,15 +6,15 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from fluvial.arrow_columns import spans_from_arrow
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.columns import doubles, longs
-from fluvial.declare.lookup_plans import version_schema
+from fluvial.columnar.arrow_columns import spans_from_arrow
+from fluvial.columnar.columns import doubles, longs
+from fluvial.columnar.records import Column
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.lookups.versions import equals_previous, sort_versions
+from fluvial.plan.lookup_plans import version_schema
 from fluvial.producers.lookup_versions import new_record_keys
-from fluvial.records import Column
 from fluvial.settings import Settings
 from fluvial.transport.publisher import Publisher
 

@@ -6,13 +6,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow_columns import column_to_arrow
 from fluvial.avro.registry import Registry
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.arrow_columns import column_to_arrow
+from fluvial.columnar.records import Column, Mask
 from fluvial.declare.lookups import DELETED, STORED_AT, VALID_FROM, VALID_TO, Lookup
 from fluvial.lookups import find_lookup
 from fluvial.lookups.log import LookupLog, StoredVersions
-from fluvial.records import Column, Mask
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 
 TIME = pa.timestamp("ms", tz="UTC")

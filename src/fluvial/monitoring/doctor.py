@@ -13,10 +13,10 @@ from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from fluvial.cassandra import connected
-from fluvial.declare.graph import Catalog
+from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
-from fluvial.logs import mask_credentials
 from fluvial.monitoring.servers import SERVER_NAMES, next_step, unreachable
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
 from fluvial.provision import Finding, SettingDifference
 from fluvial.provision.deployment import declared_migrations
@@ -159,7 +159,7 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 def check_partitioning(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the topics whose keys have events in several partitions, as of the workers' checkpoints. Blocking."""
-    from fluvial.audit.split_keys import find_split_topics  # loads numba
+    from fluvial.verify.audit.split_keys import find_split_topics  # loads numba
 
     try:
         split_topics = find_split_topics(settings, catalog)
@@ -172,7 +172,7 @@ def check_partitioning(settings: Settings, catalog: Catalog) -> Iterator[Advice]
 
 def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return what was lost, recreated or restored since rows were written. Blocking."""
-    from fluvial.stores.losses import describe_losses, find_losses  # loads numba
+    from fluvial.verify.stores.losses import describe_losses, find_losses  # loads numba
 
     try:
         losses = find_losses(settings, catalog)

@@ -11,9 +11,9 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from fluvial import metrics
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily, ServiceCollector
 from fluvial.errors import FluvialError
-from fluvial.metrics import MetricFamily, ServiceCollector
 from fluvial.settings import WatchSettings
 
 BEAT_SECONDS = 0.5

@@ -15,24 +15,24 @@ from typing import Any
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from fluvial import metrics
-from fluvial.audit.ledger import LedgerLine
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.graph import Catalog
-from fluvial.declare.plans import plan_topics
 from fluvial.declare.topics import SOURCE_SUFFIX
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, TransportError
-from fluvial.metrics import MetricFamily
 from fluvial.monitoring.servers import unreachable
+from fluvial.parsing.timestamps import datetime_from_ms, iso_millis
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.producers.external.names import copier_id, letter_topic
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointFollower, StateId, checkpoint_topic
-from fluvial.timestamps import datetime_from_ms, iso_millis
 from fluvial.transport.admin import CommittedOffsets, admin_client
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.offsets import offsets_at
+from fluvial.verify.audit.ledger import LedgerLine
 
 # Fields in epoch milliseconds that JSON contains in RFC 3339.
 INSTANTS = frozenset({"at", "watermark"})

@@ -22,8 +22,8 @@ from threading import Thread
 from typing import TYPE_CHECKING, Any, Literal, TypeVar
 from zipfile import BadZipFile, ZipFile
 
+from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
-from fluvial.logs import mask_credentials
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
 
 if TYPE_CHECKING:

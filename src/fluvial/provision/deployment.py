@@ -7,9 +7,9 @@ from confluent_kafka.admin import AdminClient
 from fluvial.avro.registry import COMPATIBILITY, Registry
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.cassandra import connected
-from fluvial.declare.graph import Catalog, KafkaTopic
 from fluvial.declare.topics import Topic
 from fluvial.errors import SchemaError, TransportError
+from fluvial.plan.graph import Catalog, KafkaTopic
 from fluvial.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
 from fluvial.provision.tables import (
     CqlSession,

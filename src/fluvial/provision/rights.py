@@ -16,19 +16,19 @@ from confluent_kafka.admin import (
 )
 
 from fluvial.cassandra import DRIVER_ERRORS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import starts_topic
-from fluvial.declare.plans import plan_topics
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.query.tables import CATALOGUE, FORMER_CATALOGUE, MARKS_TABLE
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.alert_corrections.messages import has_row_rules
-from fluvial.stream_apps.silent_keys import is_closed_by_ticks
+from fluvial.stream_apps.operators.alerts.corrections.messages import has_row_rules
+from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.transport.deployment import deployment_topic
 from fluvial.transport.erased import ERASED_TOPIC
 

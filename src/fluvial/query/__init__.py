@@ -3,10 +3,10 @@
 `plan` plans a query without I/O, `reader` executes it, `tables` finds tables and the one with the right resolution.
 """
 
+from fluvial.parsing.timestamps import iso
 from fluvial.query.plan import Position, Query, QueryError, QueryTable, TimeRange, key_text, parse_key, plan
 from fluvial.query.reader import Page, non_empty_tables, read, read_batches, read_latest, read_pages
 from fluvial.query.tables import describe_table, describe_tables, known_keys, resolve, series
-from fluvial.timestamps import iso
 
 __all__ = [
     "Page",

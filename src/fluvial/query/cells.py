@@ -19,9 +19,9 @@ from cassandra.cqltypes import Int32Type, UTF8Type
 from cassandra.protocol import ProtocolHandler, ResultMessage, read_int
 from numpy.typing import NDArray
 
-from fluvial.arrow import LazyKernel, arrow_array, arrow_type, spans_to_binary
+from fluvial.columnar.arrow import LazyKernel, arrow_array, arrow_type, spans_to_binary
+from fluvial.columnar.records import I64, U8, Mask, Spans
 from fluvial.query.plan import QueryError
-from fluvial.records import I64, U8, Mask, Spans
 
 # Bytes per cell.
 _WIDTHS = {

@@ -12,11 +12,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow import UTC_MS, arrow_array
+from fluvial.columnar.arrow import UTC_MS, arrow_array
+from fluvial.columnar.records import I64
+from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_duration_ms
 from fluvial.query.plan import ALL_TIME, Position, Query, QueryError, QueryTable, TimeRange, key_text
 from fluvial.query.reader import Page, schema_of
-from fluvial.records import I64
-from fluvial.timestamps import datetime_from_ms, ms_from_datetime, parse_duration_ms
 
 Method = Literal["null", "zero", "previous", "linear"]
 METHODS: tuple[Method, ...] = get_args(Method)

@@ -19,9 +19,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from cassandra.metadata import protect_name
 
-from fluvial.arrow import key_value
+from fluvial.columnar.arrow import key_value
 from fluvial.errors import FluvialError
-from fluvial.timestamps import EARLIEST, iso
+from fluvial.parsing.timestamps import EARLIEST, iso
 
 QUANTILES = frozenset({"p50", "p95", "p99"})
 _BOUNDS = ("min", "max")

@@ -13,8 +13,9 @@ import pyarrow.compute as pc
 from cassandra import ConsistencyLevel
 from cassandra.metadata import protect_name
 
-from fluvial.arrow import arrow_array, arrow_type
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
+from fluvial.columnar.arrow import arrow_array, arrow_type
+from fluvial.parsing.timestamps import EARLIEST, ms_from_datetime
 from fluvial.query.cells import RawPage, decoded, execute_raw
 from fluvial.query.plan import (
     Position,
@@ -28,7 +29,6 @@ from fluvial.query.plan import (
     plan,
 )
 from fluvial.query.tables import all_series, catalogues_of, find_seen_hours, no_answer
-from fluvial.timestamps import EARLIEST, ms_from_datetime
 
 PAGE_ROWS = 5_000
 AHEAD = 32

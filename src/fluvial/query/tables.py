@@ -14,8 +14,8 @@ import pyarrow as pa
 from cassandra import ReadFailure
 from cassandra.metadata import protect_name
 
-from fluvial.arrow import UTC_MS
 from fluvial.cassandra import DRIVER_ERRORS, prepare_cached
+from fluvial.columnar.arrow import UTC_MS
 from fluvial.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 
 KNOWN_PARTITIONS = 1_000
@@ -156,7 +156,7 @@ def _aggregates(types: Mapping[str, str], primary_key: Collection[str]) -> tuple
 CATALOGUE = "series_catalogue"
 # Earlier versions wrote this table. Its series are still listed.
 FORMER_CATALOGUE = "series"
-# What the rows were computed from: see `fluvial.stores`.
+# What the rows were computed from: see `fluvial.verify.stores`.
 MARKS_TABLE = "store_marks"
 # Partitions of the catalogue per table.
 SHARDS = 16

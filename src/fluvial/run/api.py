@@ -14,7 +14,6 @@ from urllib.parse import urlsplit
 
 import pyarrow as pa
 
-from fluvial import metrics
 from fluvial.api.access import NOTHING_BY_ID, AccessControl, SeriesById, series_by_id
 from fluvial.api.app import api_app
 from fluvial.api.context import Api, ApiMetrics
@@ -26,11 +25,12 @@ from fluvial.api.reader import CassandraReader, reading_settings
 from fluvial.api.statements import StatementRunner
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import close, connect
-from fluvial.declare.graph import Catalog
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily, ServiceCollector
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.metrics import MetricFamily, ServiceCollector
 from fluvial.monitoring.health import Heartbeat
 from fluvial.monitoring.pipeline import PipelineObserver, pipeline_metrics
+from fluvial.plan.graph import Catalog
 from fluvial.query.cells import load
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.settings import ApiSettings, Settings

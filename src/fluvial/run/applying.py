@@ -8,34 +8,35 @@ from functools import partial
 
 from cassandra.metadata import protect_name
 
-from fluvial import failpoints
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
-from fluvial.change import ChangeError
-from fluvial.change.deployed import Deployed, delete_checkpoints, read_deployed, read_logs
-from fluvial.change.newest_rows import read_newest_of_several
-from fluvial.change.old_rows import OldRows
-from fluvial.change.plan import ChangePlan
-from fluvial.change.progress import RebuildProgress
-from fluvial.change.reach import now_ms
-from fluvial.change.rebuilds import RebuildPlanner
-from fluvial.change.replays import EarlierReplay, needs_written_rows, replays_to_repeat
-from fluvial.change.steps import Step, plan_steps
-from fluvial.change.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
+from fluvial.correct.rebuild import ChangeError
+from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed, read_logs
+from fluvial.correct.rebuild.newest_rows import read_newest_of_several
+from fluvial.correct.rebuild.old_rows import OldRows
+from fluvial.correct.rebuild.plan import ChangePlan
+from fluvial.correct.rebuild.progress import RebuildProgress
+from fluvial.correct.rebuild.reach import now_ms
+from fluvial.correct.rebuild.rebuilds import RebuildPlanner
+from fluvial.correct.rebuild.replays import EarlierReplay, needs_written_rows, replays_to_repeat
+from fluvial.correct.rebuild.steps import Step, plan_steps
+from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
+from fluvial.correct.replay.plan import ReplayRequest
+from fluvial.correct.replay.run import ReplayRun
+from fluvial.correct.replay.sources import TopicSource
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
+from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
-from fluvial.progress import ProgressStep, ReportProgress, no_report
 from fluvial.provision.alterations import alter_table, replace_schema
 from fluvial.provision.deployment import provision
 from fluvial.provision.tables import DDL_SECONDS, table_spec
 from fluvial.provision.topics import delete_topics, ensure_topics, topic_specs
-from fluvial.replay.plan import ReplayRequest
-from fluvial.replay.run import ReplayRun
-from fluvial.replay.sources import TopicSource
 from fluvial.run.recopying import Recopying, keep_copy
 from fluvial.run.seeding import Seeding
 from fluvial.run.sink import build_sink
@@ -43,7 +44,6 @@ from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.rebuilds import seed_name
-from fluvial.timestamps import iso_from_ms
 from fluvial.transport.admin import GroupProgress, admin_client
 from fluvial.transport.deployment import RightInput, Status, deployment_topic, read_deployment, store_deployment
 

@@ -5,9 +5,9 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from fluvial.change.services import deployed_settings, wait_for_revision
-from fluvial.declare.graph import Catalog
+from fluvial.correct.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.monitoring.health import monitored
+from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import run_service, stop_on_signal
 from fluvial.settings import Settings
 from fluvial.transport.deployment import read_deployment

@@ -11,14 +11,14 @@ from confluent_kafka.admin import AdminClient
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.declare.graph import DEAD_LETTER, Catalog
+from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.errors import FluvialError, PipelineError
-from fluvial.metrics import MetricFamily
 from fluvial.monitoring.health import monitored
+from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.producers.external.names import letter_topic, position_topic
 from fluvial.producers.external.positions import read_position
 from fluvial.producers.external.tasks import cancel_all, first_of
-from fluvial.progress import ProgressStep, ReportProgress
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.settings import Settings

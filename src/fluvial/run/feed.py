@@ -8,13 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from fluvial import metrics
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import load_schema
-from fluvial.declare.graph import Catalog
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import PublishError, SettingsError
-from fluvial.metrics import MetricFamily
 from fluvial.monitoring.health import monitored
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import DELETIONS, check_private_fields, pseudonym_keys
 from fluvial.producers.event_topics import EventTopic, event_fields, event_topic
 from fluvial.producers.feeds.connector import CURSORS_TOPIC, FeedConnector, FeedCursors

@@ -12,8 +12,9 @@ from urllib.parse import urlsplit
 import grpc
 
 from fluvial.avro.registry import Registry
-from fluvial.declare.graph import Catalog
+from fluvial.diagnostics.traces import traced
 from fluvial.errors import FluvialError, SettingsError
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.mapping import load_mappings
 from fluvial.producers.gateway.auth import authenticator
 from fluvial.producers.gateway.grpc_service import LoopbackInterceptor, grpc_server, set_serving
@@ -29,7 +30,6 @@ from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import event_clock
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.settings import GatewaySettings, Settings
-from fluvial.traces import traced
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.publisher import Publisher
 from fluvial.web.access_log import access_log, begin_request, observed_logins

@@ -15,10 +15,10 @@ from pathlib import Path
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import plan_topics
 from fluvial.errors import FluvialError, PipelineError
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import EventTopic, event_fields
 from fluvial.producers.files.checks import DataCheck, check_beginnings, check_ordered_files

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from fluvial.settings import Settings
 
 if TYPE_CHECKING:
-    from fluvial.metrics import CollectMetrics
+    from fluvial.diagnostics.metrics import CollectMetrics
     from fluvial.sinks.app import Sink
     from fluvial.stream_apps.worker import Worker
     from fluvial.transport.app import BatchApp

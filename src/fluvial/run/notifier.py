@@ -5,9 +5,9 @@ from aiokafka import ConsumerRecord
 from fluvial.alerts.delivery import DEAD_LETTERS, AlertDelivery, Notifier, Webhook, alert_dead_letter
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.declare.graph import DEAD_LETTER
 from fluvial.errors import SchemaError, SettingsError
 from fluvial.monitoring.health import monitored
+from fluvial.plan.graph import DEAD_LETTER
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.settings import Settings
 from fluvial.transport.publisher import ProducerRecord, Publisher

@@ -13,19 +13,19 @@ from fluvial.aggregates import Count, Max
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas
-from fluvial.columns import repeat_text
+from fluvial.columnar.columns import repeat_text
+from fluvial.columnar.records import RecordColumns, Spans, StringLists
 from fluvial.declare.alert_rules import AlertRule, Silence, Threshold, ZScore
 from fluvial.declare.external import External
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.topics import Topic
 from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
 from fluvial.engine.regions import Regions
+from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.query.cells import load
-from fluvial.records import RecordColumns, Spans, StringLists
 from fluvial.sinks.rows import group_keys, rows_as_bytes, string_list_cells
 from fluvial.stream_apps.warm_up import compile_all
 from fluvial.transport.partitioner import partition_for

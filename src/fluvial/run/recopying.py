@@ -9,14 +9,15 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from fluvial import failpoints
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter
-from fluvial.change import ChangeError, UnfinishedError
-from fluvial.change.copies import NewCopy
-from fluvial.change.reach import now_ms
-from fluvial.declare.graph import Catalog
+from fluvial.correct.rebuild import ChangeError, UnfinishedError
+from fluvial.correct.rebuild.copies import NewCopy
+from fluvial.correct.rebuild.reach import now_ms
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, Topic
+from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Converter, new_converter
 from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, announce_copied, publish_portion
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
@@ -25,7 +26,6 @@ from fluvial.producers.external.names import copier_id, letter_topic, position_t
 from fluvial.producers.external.positions import Position, read_position
 from fluvial.producers.external.progress import CopyCounts, offsets_between
 from fluvial.producers.external.time_order import TimeOrder
-from fluvial.progress import ProgressStep, ReportProgress
 from fluvial.provision.alterations import replace_schema
 from fluvial.provision.topics import delete_topics
 from fluvial.run.external import new_letter_writer

@@ -3,8 +3,8 @@
 import asyncio
 from collections.abc import AsyncGenerator
 
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.service import LogBatch, RepairLog

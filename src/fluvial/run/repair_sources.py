@@ -12,16 +12,16 @@ import numpy as np
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import archived_bounds, archived_gaps, archived_partitions, first_since
 from fluvial.cassandra import close, connect
-from fluvial.declare.graph import Catalog
+from fluvial.correct.replay.erased import erased_for
+from fluvial.correct.replay.records import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
+from fluvial.correct.replay.sources import ArchiveSource, LogBatch, TopicSource
 from fluvial.declare.pipelines import Pipeline
+from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.paths import local_path, object_url
-from fluvial.replay.erased import erased_for
-from fluvial.replay.records import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
-from fluvial.replay.sources import ArchiveSource, LogBatch, TopicSource
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.repair.recompute import StartRange, Surroundings
 from fluvial.stream_apps.repair.slices import Offsets
-from fluvial.timestamps import ms_from_datetime
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 
 # Most slices are small, and a fetch is parsed as a whole.

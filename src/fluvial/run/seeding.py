@@ -5,16 +5,16 @@ import time
 from collections.abc import Mapping
 from dataclasses import replace
 
-from fluvial import failpoints
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
-from fluvial.change.deployed import Deployed
-from fluvial.change.reach import archived_ranges
-from fluvial.declare.graph import Catalog
-from fluvial.declare.plans import TopicPlan
+from fluvial.correct.rebuild.deployed import Deployed
+from fluvial.correct.rebuild.reach import archived_ranges
+from fluvial.correct.replay.sources import ArchiveSource
+from fluvial.diagnostics import failpoints
+from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
 from fluvial.lookups.loading import load_started_lookups
-from fluvial.progress import ProgressMeter, ReportProgress
-from fluvial.replay.sources import ArchiveSource
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import TopicPlan
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId, checkpoint_topic

@@ -5,7 +5,7 @@ from collections.abc import Callable
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.simulation import ArrivalPublisher, SimulationPlan, SimulationProgress
 from fluvial.run.lifecycle import stop_on_signal

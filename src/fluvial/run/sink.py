@@ -12,27 +12,27 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.cassandra import DRIVER_ERRORS, CassandraError, close, connect
-from fluvial.change.former_rows import skipping_former_rows
-from fluvial.change.services import require_deployed
+from fluvial.columnar.records import RecordColumns, RowError
+from fluvial.correct.rebuild.former_rows import skipping_former_rows
+from fluvial.correct.rebuild.services import require_deployed
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
-from fluvial.declare.graph import DEAD_LETTER, Catalog
 from fluvial.declare.tables import Table
+from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
 from fluvial.monitoring.health import monitored
-from fluvial.records import RecordColumns, RowError
+from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target
-from fluvial.stores.losses import StoreCheck
-from fluvial.stores.watch import StoreWatch
-from fluvial.traces import NO_TRACING, Tracer, traced
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
 from fluvial.transport.deployment import Deployment, read_deployment
 from fluvial.transport.erased import read_erased_rows
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord
+from fluvial.verify.stores.losses import StoreCheck
+from fluvial.verify.stores.watch import StoreWatch
 
 log = logging.getLogger(__name__)
 

@@ -2,8 +2,8 @@
 
 import time
 
-from fluvial.declare.graph import Catalog
 from fluvial.monitoring.health import monitored
+from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import Ticker
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.settings import Settings

@@ -9,11 +9,12 @@ from functools import partial
 from faust.types import TP
 
 from fluvial.avro.registry import Registry
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.diagnostics.traces import traced
 from fluvial.monitoring.health import ReadinessCheck, monitored
+from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import Ticker
-from fluvial.progress import ProgressStep, ReportProgress, no_report
 from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.sink import WatchedSink, build_sink
@@ -21,9 +22,8 @@ from fluvial.run.ticker import live_topics, new_ticker
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
-from fluvial.stream_apps.alert_corrections.service import pending_corrections
+from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.worker import Worker
-from fluvial.traces import traced
 from fluvial.transport.admin import GroupPosition, GroupProgress
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import Publisher

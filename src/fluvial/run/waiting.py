@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from fluvial.avro.registry import Registry
-from fluvial.change import UnfinishedError
-from fluvial.change.progress import Backlog, RebuildProgress
-from fluvial.declare.graph import Catalog
-from fluvial.progress import ProgressStep, ReportProgress
+from fluvial.correct.rebuild import UnfinishedError
+from fluvial.correct.rebuild.progress import Backlog, RebuildProgress
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.sink import build_sink
 from fluvial.run.together import run_until_caught_up

@@ -7,29 +7,29 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.change.services import require_deployed
+from fluvial.correct.rebuild.services import require_deployed
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
-from fluvial.declare.graph import Catalog
-from fluvial.declare.plans import TopicPlan
+from fluvial.diagnostics.logs import set_up_logging
+from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
-from fluvial.logs import set_up_logging
 from fluvial.lookups.loading import load_started_lookups
 from fluvial.monitoring.health import monitored
 from fluvial.monitoring.servers import require
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import TopicPlan
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.repair import DeferredLog
 from fluvial.settings import Settings, load_settings, secrets_of
-from fluvial.stream_apps.alert_corrections.evaluation import AlertHistory
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.placement import key_fields
-from fluvial.stream_apps.split_watch import SplitWarning
-from fluvial.stream_apps.topic_guard import TopicGuard
+from fluvial.stream_apps.tasks.split_watch import SplitWarning
+from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker
-from fluvial.traces import NO_TRACING, Tracer, traced
 from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_shapes
 from fluvial.transport.app import BatchApp
 from fluvial.transport.deployment import read_deployment
@@ -91,7 +91,9 @@ def build_worker(
     erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
     deployment = read_deployment(settings)
     if generation > deployment.recorded_generation:
-        from fluvial.change.raised_generation import record_raised_generation  # slow to import, and rarely needed
+        from fluvial.correct.rebuild.raised_generation import (
+            record_raised_generation,  # slow to import, and rarely needed
+        )
 
         deployment = record_raised_generation(settings, catalog, registry, deployment)
     require_deployed(settings, catalog, deployment)
@@ -130,7 +132,7 @@ def _check_stores(settings: Settings, catalog: Catalog) -> None:
 
     Sinks make the same check before they write.
     """
-    from fluvial.stores.losses import find_topic_losses, require_same_log  # imports Cassandra's driver
+    from fluvial.verify.stores.losses import find_topic_losses, require_same_log  # imports Cassandra's driver
 
     try:
         losses = find_topic_losses(settings, catalog)
@@ -147,7 +149,7 @@ def _alert_history(settings: Settings) -> AlertHistory:
 
 
 def _find_split_keys(settings: Settings, catalog: Catalog) -> list[SplitWarning]:
-    from fluvial.audit.split_keys import find_split_topics  # slow to import, and rarely needed
+    from fluvial.verify.audit.split_keys import find_split_topics  # slow to import, and rarely needed
 
     return [
         SplitWarning(

@@ -9,10 +9,10 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.archive.storage import ArchiveError, ArchiveFile
-from fluvial.arrow import UTC_MS
-from fluvial.declare.row_schemas import field_kind, field_type
+from fluvial.columnar.arrow import UTC_MS
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError
+from fluvial.plan.row_schemas import field_kind, field_type
 from fluvial.sql.conditions import Alternative
 from fluvial.sql.demands import Demand
 from fluvial.sql.results import ResultTable

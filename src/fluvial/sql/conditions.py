@@ -15,9 +15,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.columnar.records import I64, Mask
+from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query.plan import ALL_TIME
-from fluvial.records import I64, Mask
-from fluvial.timestamps import ms_from_datetime
 
 MIN_MS, MAX_MS = ms_from_datetime(ALL_TIME.begin), ms_from_datetime(ALL_TIME.end)
 MAX_ALTERNATIVES = 1_000

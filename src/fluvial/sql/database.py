@@ -14,8 +14,8 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.cassandra import connected
-from fluvial.declare.graph import Catalog
-from fluvial.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.diagnostics.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
 from fluvial.sql.errors import ForbiddenTableError, LimitError, StatementError, TooMuchToReadError, UnknownTableError

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from fluvial.declare.windows import AlignedWindow
 from fluvial.errors import FluvialError
+from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.query import Query, TimeRange, key_text
 from fluvial.query.fill import FillingReader, filled_table, parse_fill
 from fluvial.sql.conditions import MAX_MS, MIN_MS
@@ -18,7 +19,6 @@ from fluvial.sql.results import ResultTable, table_schema
 from fluvial.sql.series import Series, catalogued_series, series_filter
 from fluvial.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.sql.statements import FilledTable
-from fluvial.timestamps import datetime_from_ms
 
 
 class FilledResultTable(Source):

@@ -8,13 +8,13 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.alerts.stored import TABLE as ALERTS
-from fluvial.arrow import arrow_type
+from fluvial.columnar.arrow import arrow_type
+from fluvial.columnar.records import I64
 from fluvial.declare.tables import MAX_PARTITION_ROWS
 from fluvial.declare.windows import Calendar, Window
 from fluvial.query import QueryTable
 from fluvial.query.plan import limited, limits
 from fluvial.query.tables import SHARDS
-from fluvial.records import I64
 from fluvial.sql.conditions import listed_keys
 from fluvial.sql.demands import Demand
 from fluvial.sql.series import Series, catalogued_series, listed_series, series_filter

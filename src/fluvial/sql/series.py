@@ -9,15 +9,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.arrow import arrow_type
+from fluvial.columnar.arrow import arrow_type
+from fluvial.columnar.records import I64, Mask
 from fluvial.declare.durations import HOUR_MS
+from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.query import QueryError, QueryTable, key_text, parse_key
-from fluvial.records import I64, Mask
 from fluvial.sql.conditions import MAX_MS, MIN_MS, Condition, listed_keys, time_ranges
 from fluvial.sql.demands import Demand
 from fluvial.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.sql.store import SERIES_SCHEMA, SeriesFilter, Store
-from fluvial.timestamps import datetime_from_ms
 
 MAX_PREFIXES = 8
 # Keys of other types have several text forms.

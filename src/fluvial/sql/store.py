@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow as pa
 from cassandra.metadata import protect_name
 
-from fluvial.arrow import UTC_MS, arrow_array
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
+from fluvial.columnar.arrow import UTC_MS, arrow_array
 from fluvial.query import Page, Query, QueryError, QueryTable, describe_tables, key_text, read_pages
 from fluvial.query.cells import RawPage, decoded, execute_raw
 from fluvial.query.reader import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS, PAGE_ROWS, pages_ahead

@@ -5,8 +5,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, partial
 
-from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import Lookup
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
 from fluvial.sql.results import ResultTable

@@ -10,8 +10,8 @@ from fluvial.alerts.history import stored_alert_rows
 from fluvial.alerts.stored import TABLE
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.pipelines import Pipeline
-from fluvial.stream_apps.alert_corrections.evaluation import StoredRows
-from fluvial.stream_apps.operators.alert_state import AlertRows
+from fluvial.stream_apps.operators.alerts.corrections.evaluation import StoredRows
+from fluvial.stream_apps.operators.alerts.state import AlertRows
 
 Row = Mapping[str, Any]
 

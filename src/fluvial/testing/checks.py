@@ -16,16 +16,11 @@ from uuid import UUID
 
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
-from fluvial.declare.plans import lineage
-from fluvial.declare.previews import previews_in
 from fluvial.errors import PipelineError
-from fluvial.oracle.batch import batch_rows
-from fluvial.oracle.comparison import WRITETIME, as_table, bits, identity
-from fluvial.oracle.from_kafka import decode, parse
-from fluvial.oracle.oracle import Oracle, OracleResult, Record, Row, run
-from fluvial.oracle.previews import with_previews
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import lineage
+from fluvial.plan.previews import previews_in
 from fluvial.producers.event_topics import event_topic
 from fluvial.testing.cassandra import RowCells, python_value
 from fluvial.testing.inputs import TopicInput
@@ -33,6 +28,11 @@ from fluvial.testing.loop import Trace
 from fluvial.testing.memory import Deployment, declaration_of, encoded, milliseconds
 from fluvial.testing.simulation import PARTITIONS, Message, Simulation, Views, draw_plan
 from fluvial.transport.deletions import DELETED_HEADER
+from fluvial.verify.oracle.batch import batch_rows
+from fluvial.verify.oracle.comparison import WRITETIME, as_table, bits, identity
+from fluvial.verify.oracle.from_kafka import decode, parse
+from fluvial.verify.oracle.oracle import Oracle, OracleResult, Record, Row, run
+from fluvial.verify.oracle.previews import with_previews
 
 # The time to live is in whole seconds, and it is computed when a batch is prepared but starts when the row is written.
 EXPIRY_SECONDS = 12.0

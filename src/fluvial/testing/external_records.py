@@ -10,14 +10,14 @@ from typing import Any
 import fastavro
 
 from fluvial.avro.schema import StaticSchemas
+from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.declare.topics import Topic
 from fluvial.errors import SchemaError
+from fluvial.parsing.timestamps import ms_from_datetime, parse_time
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.records import RecordColumns, RowError
 from fluvial.testing.inputs import Event, ExternalRecord, InvalidEvent, decode_events
-from fluvial.timestamps import ms_from_datetime, parse_time
 from fluvial.transport.messages import PlainRecord, columns_of
 
 _NO_TIMESTAMP = -1

@@ -9,8 +9,8 @@ import pyarrow as pa
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import read_datum
+from fluvial.columnar.records import Spans
 from fluvial.errors import SchemaError
-from fluvial.records import Spans
 
 if TYPE_CHECKING:
     from fluvial.library.events import ArrowData

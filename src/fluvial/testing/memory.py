@@ -14,23 +14,24 @@ from fluvial.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import Column, DoubleLists, Spans, StringLists
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.graph import Catalog
 from fluvial.declare.lookups import VALID_FROM
 from fluvial.declare.pipelines import Declaration, Pipeline
-from fluvial.declare.plans import plan_topics
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.lookups import find_lookup
+from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.provision.tables import table_spec
-from fluvial.records import Column, DoubleLists, Spans, StringLists
-from fluvial.stream_apps.alert_corrections.evaluation import compute_answers
-from fluvial.stream_apps.alert_corrections.messages import message_record
-from fluvial.stream_apps.alert_corrections.service import correctable_operators
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
-from fluvial.stream_apps.operators.alerts import WITHDRAWN
-from fluvial.stream_apps.operators.lookup_table import LookupTable
-from fluvial.stream_apps.operators.lookups import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.operators.alerts.corrections.evaluation import compute_answers
+from fluvial.stream_apps.operators.alerts.corrections.messages import message_record
+from fluvial.stream_apps.operators.alerts.corrections.service import correctable_operators
+from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
+from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
@@ -41,7 +42,6 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import Event, InvalidEvent, TopicInput, list_events, list_items
-from fluvial.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.partitioner import NO_KEY, partition_for

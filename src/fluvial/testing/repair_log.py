@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
+from fluvial.columnar.records import RecordColumns
 from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import TransportError
-from fluvial.records import RecordColumns
 from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.slices import Offsets
 from fluvial.testing.app import FetchConditions

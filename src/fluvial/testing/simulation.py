@@ -15,17 +15,17 @@ from unittest import mock
 from cassandra import ConsistencyLevel
 from faust.types import TP
 
-from fluvial import failpoints
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.pipelines import Pipeline
+from fluvial.diagnostics import failpoints
 from fluvial.errors import PublishError
 from fluvial.provision.tables import TableSpec, cql_type
 from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import result_target
-from fluvial.stream_apps.alert_corrections.service import pending_corrections
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
+from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.app import DrainError, FetchConditions, SimulatedApp

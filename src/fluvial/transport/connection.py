@@ -20,8 +20,8 @@ import httpx
 from aiokafka.abc import AbstractTokenProvider
 from aiokafka.errors import KafkaConnectionError
 
+from fluvial.diagnostics.logs import KAFKA_CLIENT
 from fluvial.errors import FluvialError, SettingsError, TransportError
-from fluvial.logs import KAFKA_CLIENT
 from fluvial.settings import KafkaSettings, RegistrySettings
 from fluvial.tls import client_tls
 

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Literal
 
+from fluvial.columnar.records import I64, Mask
 from fluvial.errors import TransportError
-from fluvial.records import I64, Mask
 from fluvial.settings import Settings
 from fluvial.transport.erased import existing_topics
 from fluvial.transport.messages import read_to_end, write_records

@@ -18,8 +18,8 @@ import numpy as np
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import OffsetSpec
 
+from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
 from fluvial.errors import TransportError
-from fluvial.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client, topic_ids, topic_shapes
 from fluvial.transport.messages import SILENCE_SECONDS, read_to_end, write_records

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 from faust.types import TP
 
 from fluvial.errors import SettingsError, TransportError
+from fluvial.parsing.timestamps import readable_utc
 from fluvial.settings import KafkaSettings
-from fluvial.timestamps import readable_utc
 from fluvial.transport.reading import LogReader
 
 ALL = "all"

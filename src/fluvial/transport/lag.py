@@ -16,9 +16,9 @@ from faust.exceptions import ConsumerNotStarted
 from faust.types import TP
 from mode import Service
 
-from fluvial import metrics
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import TransportError
-from fluvial.metrics import MetricFamily
 
 PROBE_SECONDS = 2.0
 # The response of a broker is used for this time, because probes are frequent and have several sources.

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
+from fluvial.columnar.records import RecordColumns, Spans
 from fluvial.errors import TransportError
-from fluvial.records import RecordColumns, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_config, librdkafka_producer_config
 

@@ -15,8 +15,8 @@ import google_crc32c
 import lz4.frame
 import numpy as np
 
-from fluvial.columns import concat_spans, read_only, repeat_text, spans_from_strings
-from fluvial.records import I64, Spans
+from fluvial.columnar.columns import concat_spans, read_only, repeat_text, spans_from_strings
+from fluvial.columnar.records import I64, Spans
 from fluvial.transport.partitioner import murmur2
 from fluvial.transport.record_batches import CODECS, HEADER_BYTES
 from fluvial.transport.record_writer import write_records

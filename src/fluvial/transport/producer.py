@@ -17,9 +17,9 @@ from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.protocol.produce import ProduceRequest
 from confluent_kafka import KafkaError
 
-from fluvial import failpoints
+from fluvial.columnar.records import I64
+from fluvial.diagnostics import failpoints
 from fluvial.errors import PublishError
-from fluvial.records import I64
 from fluvial.settings import KafkaSettings
 from fluvial.transport.brokers import (
     MAX_BACKOFF_SECONDS,

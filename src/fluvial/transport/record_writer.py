@@ -5,8 +5,8 @@ Layout: https://kafka.apache.org/documentation/#record
 
 import numpy as np
 
+from fluvial.columnar.records import I64, U8
 from fluvial.compiling import copy_bytes, inlined, kernel, non_negative
-from fluvial.records import I64, U8
 
 
 @inlined

@@ -14,8 +14,8 @@ from typing import NamedTuple
 from aiokafka.protocol.transaction import InitProducerIdRequest
 from confluent_kafka import KafkaError
 
+from fluvial.columnar.records import I64
 from fluvial.errors import PublishError
-from fluvial.records import I64
 from fluvial.transport.brokers import Broker, Brokers, NoResponseError, backoff_seconds, describe_code
 from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BatchBody, OutgoingRecords, ProducerIdentity

@@ -5,11 +5,11 @@ from typing import Any
 
 from fluvial.declare.alert_rules import ALERTS_TOPIC, AlertRule, Silence
 from fluvial.declare.pipelines import Pipeline
-from fluvial.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
-from fluvial.oracle.comparison import bits
-from fluvial.oracle.oracle import Oracle, Record
 from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import PARTITIONS
+from fluvial.verify.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
+from fluvial.verify.oracle.comparison import bits
+from fluvial.verify.oracle.oracle import Oracle, Record
 from support.alert_rules import silence_records
 
 

@@ -26,9 +26,9 @@ from confluent_kafka.admin import AdminClient
 import fluvial
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connect
-from fluvial.change.services import deployed_settings, wait_for_revision
-from fluvial.declare.graph import Catalog
+from fluvial.correct.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.errors import CheckpointError, FluvialError
+from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
 from fluvial.query.cells import execute_raw
 from fluvial.run.lifecycle import owns_process, run_apps

@@ -12,11 +12,11 @@ from typing import Any
 
 from fluvial import Count, Declaration, Last, Latest, Max, Pipeline, Session, Sum, Topic, Tumbling
 from fluvial.avro.schema import DatumWriter
-from fluvial.change.plan import PlanOptions, plan_changes
-from fluvial.declare.graph import Catalog
-from fluvial.erasure import Erasure
-from fluvial.replay.plan import ReplayRequest
-from fluvial.replay.run import ReplayRun
+from fluvial.correct.erase import Erasure
+from fluvial.correct.rebuild.plan import PlanOptions, plan_changes
+from fluvial.correct.replay.plan import ReplayRequest
+from fluvial.correct.replay.run import ReplayRun
+from fluvial.plan.graph import Catalog
 from fluvial.run.applying import Application
 from fluvial.testing.loop import Trace
 from fluvial.testing.simulation import FAR_MS, Message, Plan, draw_plan

@@ -10,25 +10,25 @@ from unittest import mock
 
 import numpy as np
 
-from fluvial.columns import longs
+from fluvial.columnar.columns import longs
+from fluvial.columnar.records import I64
 from fluvial.declare.durations import DAY_MS
 from fluvial.engine.accumulators.plain import PlainAccumulator
 from fluvial.engine.aligned_windows import AlignedWindows
 from fluvial.engine.layout import ADD, NO_TIME
 from fluvial.engine.snapshots import stored_field
 from fluvial.engine.windows import Aggregation
-from fluvial.records import I64
 from fluvial.sinks import app as sink_app
 from fluvial.sinks import rows as sink_rows
 from fluvial.sinks import tables
 from fluvial.sinks.app import Sink
 from fluvial.sinks.rows import RowTimestamps, group_keys
 from fluvial.stream_apps import worker
-from fluvial.stream_apps.alert_corrections import pending as pending_alerts
-from fluvial.stream_apps.alert_corrections.pending import PendingCorrections
-from fluvial.stream_apps.operators import repartition as rekeying
-from fluvial.stream_apps.operators.alerts import RowRule, SilenceRule
-from fluvial.stream_apps.operators.previews import Previews
+from fluvial.stream_apps.operators.alerts.corrections import pending as pending_alerts
+from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorrections
+from fluvial.stream_apps.operators.alerts.operator import RowRule, SilenceRule
+from fluvial.stream_apps.operators.copy import repartition as rekeying
+from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.repair import corrections
 from fluvial.stream_apps.repair.corrections import CorrectionEncoder
 from fluvial.stream_apps.repair.recompute import Recomputation

@@ -7,11 +7,11 @@ from pathlib import Path
 
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
 from fluvial.declare.durations import SECOND_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
 from fluvial.declare.tables import Table
 from fluvial.declare.topics import Topic
 from fluvial.declare.windows import Hopping, Session, Tumbling
+from fluvial.plan.graph import Catalog
 from fluvial.testing.memory import Deployment
 
 SCHEMAS = Path(__file__).parents[2] / "data" / "simulated"

@@ -9,17 +9,17 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fluvial.audit.ledger import read_ledger
 from fluvial.avro.schema import load_schema, read_datum
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import plan_topics
-from fluvial.oracle.batch import batch_rows
-from fluvial.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.oracle.from_kafka import partitions_of, read_messages, read_partition, registry, run_oracle
-from fluvial.oracle.oracle import OracleResult, Row
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.transport.publisher import ProducerRecord
+from fluvial.verify.audit.ledger import read_ledger
+from fluvial.verify.oracle.batch import batch_rows
+from fluvial.verify.oracle.comparison import as_table, compare, identity, read_table
+from fluvial.verify.oracle.from_kafka import partitions_of, read_messages, read_partition, registry, run_oracle
+from fluvial.verify.oracle.oracle import OracleResult, Row
 from support.trials.load import Journal
 
 MAX_SHOWN = 5

@@ -16,10 +16,10 @@ from fluvial.alerts.stored import time_range
 from fluvial.cassandra import connected
 from fluvial.cluster import LocalCluster
 from fluvial.declare.pipelines import Pipeline
-from fluvial.oracle.comparison import TableReader
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import GroupProgress
+from fluvial.verify.oracle.comparison import TableReader
 from support.all_tables import (
     BACKDATED_BUILDINGS,
     EXAMPLES,

@@ -11,14 +11,14 @@ from pathlib import Path
 
 from confluent_kafka import KafkaException
 
-from fluvial.audit.ledger import LedgerLine
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.cluster import LocalCluster
-from fluvial.declare.graph import Catalog
 from fluvial.errors import FluvialError
-from fluvial.oracle.from_kafka import decode_message, partitions_of, read_messages, reader_schema, registry
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.verify.audit.ledger import LedgerLine
+from fluvial.verify.oracle.from_kafka import decode_message, partitions_of, read_messages, reader_schema, registry
 from support.commands import environment
 from support.deployment import configured, create_topics, created_topics, declare, process_topic
 from support.gateway_process import GatewayProcess

@@ -13,7 +13,7 @@ from confluent_kafka import Producer
 
 from fluvial.avro.registry import Registry
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.record_batches import TICK_HEADER
 from support.all_tables import AUTHORS, TOPICS, Event, random_event

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from fluvial.failpoints import VARIABLE
+from fluvial.diagnostics.failpoints import VARIABLE
 
 STOP_SECONDS = 120.0
 STARTED = "---- started"

@@ -9,8 +9,8 @@ import duckdb
 
 from fluvial.api.live import LiveHub, ResultTopics
 from fluvial.avro.registry import Registry
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 
 

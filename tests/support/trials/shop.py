@@ -9,8 +9,8 @@ from typing import Any
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
+from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.settings import Settings
-from fluvial.timestamps import iso_from_ms
 from support.all_tables import Event, local_window, window_of
 from support.sql import query
 from support.trials.plain_producer import SteadyProducer

@@ -25,16 +25,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from fluvial.audit.ledger import read_ledger
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter
 from fluvial.cassandra import connected
 from fluvial.cluster import LocalCluster
-from fluvial.declare.graph import Catalog
-from fluvial.declare.plans import plan_topics
 from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
 from fluvial.provision.deployment import provision
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.verify.audit.ledger import read_ledger
 from support.commands import environment
 from support.deployment import configured, created_topics, declare
 from support.programs import FLUVIAL

@@ -31,9 +31,9 @@ from fluvial import (
     Tumbling,
     testing,
 )
-from fluvial.declare.fingerprints import pipeline_fingerprint
-from fluvial.declare.graph import Catalog
 from fluvial.errors import FluvialError, PipelineError
+from fluvial.plan.fingerprints import pipeline_fingerprint
+from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import table_spec
 from support.aggregates import MEASURES, LeastExcess, measures, write_schema
 

@@ -21,10 +21,10 @@ from fluvial import (
     Tumbling,
     testing,
 )
-from fluvial.declare.descriptions import describe_pipeline
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.graph import Catalog
 from fluvial.errors import FluvialError
+from fluvial.plan.descriptions import describe_pipeline
+from fluvial.plan.graph import Catalog
 from support.aggregates import Rises
 from support.lookups import READINGS, declare
 

@@ -9,8 +9,8 @@ import pytest
 from fluvial import Calendar, Increase, Pipeline, Table, TimeWeightedMean
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.engine.windows import Aggregation
-from fluvial.oracle.oracle import run as run_oracle
 from fluvial.testing import run as run_in_memory
+from fluvial.verify.oracle.oracle import run as run_oracle
 from support import meters
 from support.aggregates import FIELDS, MEASURES, Rises, measures, records_of
 from support.engine import batch_of, run_batches

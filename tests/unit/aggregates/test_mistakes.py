@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from fluvial import Aggregate, Count, Increase, Max, Mean, Pipeline, Sum, TimeWeightedMean, Tumbling, testing
-from fluvial.declare.graph import Catalog
 from fluvial.errors import PipelineError
+from fluvial.plan.graph import Catalog
 from support.commands import Commands
 from support.meters import END, MINUTE, READINGS, SCHEMAS, declaration, readings
 

@@ -10,7 +10,7 @@ import pytest
 from fluvial import Aggregate, Calendar, Hopping, Increase, Pipeline, Session, Table, TimeWeightedMean, Tumbling
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.engine.windows import Aggregation
-from fluvial.oracle.oracle import Record, run
+from fluvial.verify.oracle.oracle import Record, run
 from support.engine import batch_of, run_batches
 from support.real_data import smart_home, water_meters
 from support.sql import query

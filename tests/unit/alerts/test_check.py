@@ -9,11 +9,11 @@ import pytest
 from fluvial.alerts import check
 from fluvial.alerts.check import _SeriesOrigin, check_alerts
 from fluvial.declare.alert_rules import AlertRule, Threshold
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration
-from fluvial.oracle.alerts import AlertRow
+from fluvial.plan.graph import Catalog
 from fluvial.query import TimeRange
 from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.verify.oracle.alerts import AlertRow
 
 HOT = AlertRule("hot", "sensor_minute", Threshold(above=30.0), "mean")
 MINUTE = 60_000

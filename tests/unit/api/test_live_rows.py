@@ -11,9 +11,9 @@ import pytest
 from fluvial.api.live import LiveRowEncoder, _TopicReader
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import StaticSchemas
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import RecordColumns
 from fluvial.errors import TransportError
-from fluvial.records import RecordColumns
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.reading import PartitionId
 from support.running_sink import CATALOG, SCHEMA_ID, deletions, fetched

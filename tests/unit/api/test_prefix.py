@@ -14,7 +14,7 @@ import pyarrow.ipc
 import pytest
 
 from fluvial.api.access import SeriesById, series_by_id
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.web.keys import Grant, KeyFile
 from support.api import ROWS, FakeReader, asked, minute, rfc, served

@@ -22,8 +22,8 @@ from fluvial.archive.reader import (
     read_archive,
 )
 from fluvial.archive.writer import PartitionWriter
-from fluvial.records import RecordColumns
-from fluvial.replay.sources import ArchiveSource
+from fluvial.columnar.records import RecordColumns
+from fluvial.correct.replay.sources import ArchiveSource
 from fluvial.settings import KafkaSettings
 from fluvial.transport.record_batches import all_headers, parse, readable, walk
 from support.record_batches import Rec, build

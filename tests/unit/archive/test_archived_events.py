@@ -22,7 +22,7 @@ from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import ArchiveError, archived_files, read_archive
 from fluvial.archive.writer import PartitionWriter
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
-from fluvial.columns import doubles
+from fluvial.columnar.columns import doubles
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from fluvial.transport.record_batches import parse, walk
 from support.record_batches import Rec, build

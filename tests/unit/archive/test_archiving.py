@@ -20,8 +20,8 @@ from fluvial.archive.storage import ArchiveError, ArchiveStorage
 from fluvial.cli import main
 from fluvial.cli.options import partition_range
 from fluvial.cli.query import report_expired_rows
+from fluvial.columnar.records import RecordColumns, Spans
 from fluvial.query.plan import Query, QueryTable, TimeRange
-from fluvial.records import RecordColumns, Spans
 from fluvial.settings import KafkaSettings, load_settings
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.reading import PartitionId

@@ -17,7 +17,7 @@ from fluvial.archive.microseconds import MAX_MS, convert_to_microseconds, format
 from fluvial.archive.reader import EVENTS
 from fluvial.archive.storage import ArchiveError, ArchiveFile
 from fluvial.archive.writer import RAW, PartitionWriter, RowFormat
-from fluvial.records import Mask, RecordColumns
+from fluvial.columnar.records import Mask, RecordColumns
 from fluvial.transport.record_batches import parse, walk
 from support.iceberg_java import count_rows_after
 from support.record_batches import Rec, build

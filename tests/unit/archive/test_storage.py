@@ -17,7 +17,6 @@ import pyarrow.dataset as ds
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial import failpoints
 from fluvial.archive.erasing import SelectRows, count_archived, erase_archived
 from fluvial.archive.locations import storage_at
 from fluvial.archive.microseconds import archived_time_units, convert_to_microseconds
@@ -34,8 +33,9 @@ from fluvial.archive.reader import (
 from fluvial.archive.storage import Extent
 from fluvial.archive.webhdfs import HdfsClient
 from fluvial.archive.writer import PartitionWriter
-from fluvial.records import RecordColumns
-from fluvial.replay.sources import ArchiveSource
+from fluvial.columnar.records import RecordColumns
+from fluvial.correct.replay.sources import ArchiveSource
+from fluvial.diagnostics import failpoints
 from fluvial.transport.record_batches import parse, walk
 from support.hdfs import hdfs_server
 from support.object_store import ObjectServer, azure_is_installed, azure_server, gcs_server, s3_server

@@ -12,9 +12,9 @@ from hypothesis import strategies as st
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas, load_schema
-from fluvial.columns import double_lists, doubles, longs, repeat_text, spans_from_strings, string_lists
+from fluvial.columnar.columns import double_lists, doubles, longs, repeat_text, spans_from_strings, string_lists
+from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, StringLists
 from fluvial.errors import SchemaError
-from fluvial.records import Column, DoubleLists, Doubles, Longs, StringLists
 from support.avro_schemas import Names, column_types, data_of, without_logical_types
 from support.batches import framed, records_of
 

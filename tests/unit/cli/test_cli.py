@@ -128,7 +128,7 @@ def test_bounded_run_has_the_options_of_a_run_and_fails_if_interrupted(
         given.append((settings, accepted))
         return code == 0
 
-    monkeypatch.setattr("fluvial.replay.records.check_generation", lambda *_: None)
+    monkeypatch.setattr("fluvial.correct.replay.records.check_generation", lambda *_: None)
     monkeypatch.setattr("fluvial.run.together.run_until_caught_up", run)
     with pytest.raises(SystemExit) as e:
         main(["run", "--until-caught-up", "--from-available", "t:3@5", "--http-port", "9"])
@@ -175,7 +175,7 @@ def test_columns_align_text_left_and_numbers_right() -> None:
 
 def test_plain_progress_repeats_no_message(capsys: pytest.CaptureFixture[str]) -> None:
     from fluvial.cli.console import progress
-    from fluvial.progress import ProgressStep
+    from fluvial.diagnostics.progress import ProgressStep
 
     with progress() as report:
         for subject, message in (("a", "x"), ("a", "x"), ("b", "x"), ("a", "y"), ("a", "x")):
@@ -188,7 +188,7 @@ def test_plain_progress_rarely_repeats_messages_with_other_numbers(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from fluvial.cli import console
-    from fluvial.progress import ProgressStep
+    from fluvial.diagnostics.progress import ProgressStep
 
     now = 0.0
     monkeypatch.setattr(console.time, "monotonic", lambda: now)
@@ -216,7 +216,7 @@ def test_plain_progress_reports_tenths(capsys: pytest.CaptureFixture[str]) -> No
 def test_small_query_imports_neither_numba_nor_structlog() -> None:
     code = """
 import sys
-import fluvial.cassandra, fluvial.plotting, fluvial.tabular
+import fluvial.cassandra, fluvial.output.plotting, fluvial.output.tabular
 from cassandra.cqltypes import UTF8Type
 from fluvial.cli.settings import query_settings
 from fluvial.query.cells import RawPage, decoded

@@ -62,7 +62,7 @@ def test_options_without_effect_are_listed(
 def test_options_with_an_effect_are_not_mentioned(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("fluvial.audit.auditor.Auditor", stop)
+    monkeypatch.setattr("fluvial.verify.audit.auditor.Auditor", stop)
     run("audit", "--recompute", "--sample", "3", "--seed", "5", "--limit", "7")
     assert "Without effect" not in capsys.readouterr().err
 

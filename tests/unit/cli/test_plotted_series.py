@@ -6,7 +6,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial.cli.query import _series
-from fluvial.plotting import PlotError
+from fluvial.output.plotting import PlotError
 from fluvial.query import Query, QueryTable, TimeRange
 
 DAY = datetime(2026, 3, 1, tzinfo=UTC)

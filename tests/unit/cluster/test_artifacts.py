@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from fluvial.cluster.artifacts import Artifact, read_lock, resolve, unpack
+from fluvial.diagnostics.progress import ProgressStep
 from fluvial.errors import ClusterError
 from fluvial.paths import cache_dir
-from fluvial.progress import ProgressStep
 
 CONTENT = b"a jar"
 JAR = Artifact("org.example", "thing", "jar", "", "1.0", hashlib.sha256(CONTENT).hexdigest())

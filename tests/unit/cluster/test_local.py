@@ -13,8 +13,8 @@ from fluvial.cluster import ClusterSpec, LocalCluster, ProgressStep
 from fluvial.cluster.processes import identify, spawn, terminate
 from fluvial.cluster.servers.base import Launch, NotReadyError, Server
 from fluvial.cluster.state import ClusterState, read_state, write_state
+from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import ClusterError
-from fluvial.progress import ReportProgress
 
 SPEC = ClusterSpec(brokers=1, nodes=0, registry=True)
 READY_COMMAND = "echo serving; exec sleep 120"

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.columnar.records import RowError
 from fluvial.dead_letters.inspection import records_of
 from fluvial.dead_letters.letters import (
     BATCH_BYTES,
@@ -26,7 +27,6 @@ from fluvial.dead_letters.letters import (
     state_of,
 )
 from fluvial.dead_letters.redrive import RedriveOutcome, RedriveRules, limit_rate, sendable
-from fluvial.records import RowError
 from fluvial.transport.dead_letters import MAX_PAYLOAD_BYTES, dead_letters
 from fluvial.transport.record_batches import all_headers
 

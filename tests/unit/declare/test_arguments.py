@@ -26,8 +26,8 @@ from fluvial import (
     Threshold,
     Tumbling,
 )
-from fluvial.declare.graph import Catalog
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.plan.graph import Catalog
 from support.joins import HOUR, ORDERS, PAYMENTS, SCHEMAS
 from support.sql import query
 

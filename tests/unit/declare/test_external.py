@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration, External, Pipeline, Topic, Tumbling
-from fluvial.declare.fingerprints import digest_of
-from fluvial.declare.graph import Catalog
 from fluvial.errors import FluvialError, PipelineError
+from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.shipped import DECLARATION
 

@@ -12,10 +12,10 @@ from types import ModuleType
 import pytest
 
 from fluvial import AlertRule, Declaration, Hopping, Pipeline, Table, Threshold, Tumbling
-from fluvial.declare.fingerprints import digest_of, pipeline_fingerprint
-from fluvial.declare.function_digests import ReleasedFunctionDescriber
-from fluvial.declare.graph import Catalog
 from fluvial.errors import PipelineError
+from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint
+from fluvial.plan.function_digests import ReleasedFunctionDescriber
+from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.stage import PartitionStage
 

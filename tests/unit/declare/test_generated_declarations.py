@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial import Computed, Hopping, Pipeline, Session, Table, Tumbling
-from fluvial.declare.graph import Catalog
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.plan.graph import Catalog
 from fluvial.testing import run
 from support.meters import DISTINCT_READINGS, END, MINUTE, READINGS, as_table, declaration, readings
 from support.sql import differences, query, table_sql

@@ -6,12 +6,12 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Count, Declaration, Join, Latest, Rekey, Sum
-from fluvial.change.reach import Cut, horizon_of
-from fluvial.change.steps import plan_steps
-from fluvial.declare.descriptions import declaration_digest
-from fluvial.declare.graph import Catalog
-from fluvial.erasure.topics import searched_topics
+from fluvial.correct.erase.topics import searched_topics
+from fluvial.correct.rebuild.reach import Cut, horizon_of
+from fluvial.correct.rebuild.steps import plan_steps
 from fluvial.errors import FluvialError
+from fluvial.plan.descriptions import declaration_digest
+from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
 from support.joins import HOUR, ORDERS, PAID, PAYMENTS, SCHEMAS, STORE_DAY, STORE_HOUR, declare, over_join, record
 

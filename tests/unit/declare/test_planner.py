@@ -10,8 +10,8 @@ import pytest
 
 from fluvial import Computed, Declaration, Hopping, Pipeline, Rekey, Session, Table, Topic, Tumbling
 from fluvial.api.access import series_by_id
-from fluvial.declare.graph import Catalog
 from fluvial.errors import FluvialError, PipelineError, SettingsError
+from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_topic
 from fluvial.provision.deployment import declared_migrations
 from fluvial.provision.tables import created_tables

@@ -12,15 +12,15 @@ import numpy as np
 import pytest
 
 from fluvial import Calendar, Declaration, Hopping, Pipeline, Rekey, Session, Tumbling
+from fluvial.columnar.records import EARLIEST_MS
 from fluvial.declare import calendars, windows
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.fingerprints import digest_of
-from fluvial.declare.graph import Catalog
 from fluvial.declare.topics import READINGS
 from fluvial.declare.windows import Window
 from fluvial.errors import PipelineError
-from fluvial.oracle.windows import covering
-from fluvial.records import EARLIEST_MS
+from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.graph import Catalog
+from fluvial.verify.oracle.windows import covering
 from support.logs import CALENDAR_DATES
 
 BERLIN_DAY, BERLIN_MONTH = Calendar("day", "Europe/Berlin"), Calendar("month", "Europe/Berlin")

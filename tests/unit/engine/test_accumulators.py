@@ -14,7 +14,7 @@ from fluvial.engine.session_windows import FEWEST_STEPS
 from fluvial.engine.snapshots import SnapshotBuffer, load_table, store_table
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
-from fluvial.oracle.oracle import Record, run
+from fluvial.verify.oracle.oracle import Record, run
 from support.engine import batch_of, run_batches
 
 TABLE = Table("tested", ("key",))

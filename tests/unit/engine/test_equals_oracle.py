@@ -8,7 +8,7 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
 from fluvial.declare.pipelines import Pipeline
-from fluvial.oracle.oracle import run
+from fluvial.verify.oracle.oracle import run
 from support.engine import run_batches
 from support.logs import (
     FIELDS,

@@ -4,10 +4,10 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import Spans
 from fluvial.engine.hashing import Interner, hash_spans, joined
-from fluvial.oracle.sketches import xxh64
-from fluvial.records import Spans
+from fluvial.verify.oracle.sketches import xxh64
 
 NAMES = st.binary(max_size=40) | st.sampled_from([b"", b"a", b"ab", b"abcdefgh", b"abcdefghi"])
 

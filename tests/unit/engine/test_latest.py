@@ -26,18 +26,18 @@ from fluvial import (
     Tumbling,
     testing,
 )
-from fluvial.declare.graph import Catalog
+from fluvial.correct.replay.latest import LatestReplay
+from fluvial.correct.replay.recompute import WindowRange
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import PipelineError
-from fluvial.oracle.comparison import as_table, bits
-from fluvial.oracle.oracle import Record, run
-from fluvial.replay.latest import LatestReplay
-from fluvial.replay.recompute import WindowRange
+from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import Deployment, encoded
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.verify.oracle.comparison import as_table, bits
+from fluvial.verify.oracle.oracle import Record, run
 from support import sql
 from support.engine import batch_of, rows_of
 from support.logs import FIELDS, FILTERS, UPSTREAM, batchings, cut, logs

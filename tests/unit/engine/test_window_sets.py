@@ -10,7 +10,7 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Tumbling
 from fluvial.engine.windows import Aggregation
-from fluvial.oracle.oracle import Record, run
+from fluvial.verify.oracle.oracle import Record, run
 from support.engine import batch_of, run_batches
 
 FIELDS = {"device": str, "at": int, "sequence": int, "value": float}

@@ -13,8 +13,8 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.library.events import encode_events
+from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.timestamps import ms_from_datetime
 from support.rooms import NOON, SCHEMA
 
 EVENTS = [

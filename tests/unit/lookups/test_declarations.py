@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from fluvial import Computed, Count, Declaration, Latest, Lookup, Pipeline, Sum, Tumbling, testing
-from fluvial.change.compare import describe_changes
-from fluvial.declare.descriptions import describe_pipeline
-from fluvial.declare.graph import Catalog
+from fluvial.correct.rebuild.compare import describe_changes
 from fluvial.errors import FluvialError
+from fluvial.plan.descriptions import describe_pipeline
+from fluvial.plan.graph import Catalog
 from fluvial.provision.rights import service_rights
 from fluvial.provision.topics import topic_specs
 from fluvial.settings import Settings

@@ -11,14 +11,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from fluvial import Lookup, Pipeline, Tumbling, tabular
+from fluvial import Lookup, Pipeline, Tumbling
 from fluvial.avro.schema import DatumWriter, StaticSchemas, read_datum
-from fluvial.declare.graph import Catalog
-from fluvial.declare.lookup_plans import version_schema
 from fluvial.errors import FluvialError
 from fluvial.lookups.new_versions import FileRules, parse_version, read_files
 from fluvial.lookups.storing import compare_versions
 from fluvial.lookups.versions import effective_versions, valid_at, versions_schema
+from fluvial.output import tabular
+from fluvial.plan.graph import Catalog
+from fluvial.plan.lookup_plans import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, stored_ids
 from fluvial.producers.files.formats import ReadOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest

@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 
 from fluvial import Lookup
-from fluvial.columns import doubles, longs, spans_from_strings
-from fluvial.stream_apps.operators import lookup_table
-from fluvial.stream_apps.operators.lookup_table import NO_VERSION, LookupTable
+from fluvial.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.stream_apps.operators.lookup import table as lookup_table
+from fluvial.stream_apps.operators.lookup.table import NO_VERSION, LookupTable
 
 PRICES = Lookup("prices", "tariff", {"name": "string", "price": "double"})
 # Tariff, valid_from, is deleted, offset.

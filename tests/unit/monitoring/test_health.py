@@ -8,8 +8,8 @@ import httpx
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from fluvial import metrics
-from fluvial.metrics import MetricFamily
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.monitoring.health import Heartbeat, MonitoringError, MonitoringServer, monitored
 from fluvial.settings import WatchSettings
 from support.metrics_port import get, scrape, undocumented_metrics, why

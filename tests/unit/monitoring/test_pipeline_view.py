@@ -129,7 +129,7 @@ def test_checkpoints_are_read_from_the_previous_end() -> None:
 
 
 def test_pipeline_metrics_are_documented() -> None:
-    from fluvial.metrics import ServiceCollector
+    from fluvial.diagnostics.metrics import ServiceCollector
     from fluvial.monitoring.pipeline import GroupView, PartitionLag, SideTopicsView, TopicView, pipeline_metrics
     from support.metrics_port import undocumented_metrics
 

@@ -8,14 +8,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
-from fluvial.declare.plans import event_topic_of, lineage
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Calendar, Hopping, Session, Tumbling, Window
-from fluvial.oracle.oracle import Record, run
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import event_topic_of, lineage
 from fluvial.producers.ticks import NO_TICK, LatestTimes, closing_instant, completion_ticks
 from fluvial.stream_apps.shipped import (
     AUTHOR_SESSIONS,
@@ -27,6 +26,7 @@ from fluvial.stream_apps.shipped import (
     TRENDING_HOUR,
 )
 from fluvial.transport.partitioner import partition_for
+from fluvial.verify.oracle.oracle import Record, run
 
 SHIPPED = DECLARATION.pipelines
 TIMES = st.integers(-(10**13), 10**14)

@@ -10,6 +10,7 @@ import pytest
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import load_schema
+from fluvial.columnar.records import Spans
 from fluvial.producers import simulation
 from fluvial.producers.simulation import (
     BLOCK_EVENTS,
@@ -24,7 +25,6 @@ from fluvial.producers.simulation import (
     arrivals,
     plan_simulation,
 )
-from fluvial.records import Spans
 from support.importing import rows, values
 
 pytestmark = pytest.mark.slow

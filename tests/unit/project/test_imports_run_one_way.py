@@ -16,23 +16,23 @@ LAYERS = (
     {"cli", "testing"},
     {"library"},
     {"run"},
-    {"change"},
+    {"correct.rebuild"},
     {"monitoring"},
-    {"api", "audit", "erasure"},
+    {"api", "verify.audit", "correct.erase"},
     {"sql"},
-    {"alerts", "dead_letters", "replay"},
-    {"archive", "lookups", "provision", "stores"},
-    {"oracle", "producers", "sinks", "stream_apps"},
+    {"alerts", "dead_letters", "correct.replay"},
+    {"archive", "lookups", "provision", "verify.stores"},
+    {"verify.oracle", "producers", "sinks", "stream_apps"},
     {"engine"},
+    {"plan"},
     {"declare"},
     {"aggregates", "avro", "schemas"},
     {"query", "transport"},
-    {"arrow", "cassandra", "client", "cluster", "page", "plotting", "tabular", "traces", "web"},
-    {
-        "arrow_columns", "cassandra_schema", "columns", "compiling", "errors", "failpoints", "kernel_cache", "logs",
-        "metrics", "paths", "progress", "records", "settings", "text_tables", "timestamps", "tls", "arguments",
-    },
-)  # fmt: skip
+    {"cassandra", "client", "cluster", "output", "page", "web"},
+    {"columnar", "compiling", "diagnostics", "errors", "parsing", "paths", "settings", "tls"},
+)
+# Packages that only group others, each of which has a layer of its own.
+GROUPS = ("correct", "verify")
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
 # The oracle shares nothing with the engine but the declarations; the standard library comes on top.
 DATA = {
@@ -52,7 +52,7 @@ DATA = {
         "windows",
     )
 }
-ORACLE = {"fluvial.aggregates", "fluvial.oracle", *DATA}
+ORACLE = {"fluvial.aggregates", "fluvial.verify.oracle", *DATA}
 ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}
 # `fluvial.stream_apps` imports the worker's app only when Faust's command line looks for it.
 FAUST = ("fluvial.stream_apps", "fluvial.run.worker")
@@ -87,7 +87,8 @@ def imports(path: Path, *, when_imported: bool = False) -> set[str]:
 
 
 def part(module: str) -> str:
-    return module.split(".")[1] if "." in module else ""
+    names = module.split(".")[1:]
+    return ".".join(names[:2] if names and names[0] in GROUPS else names[:1])
 
 
 def layer(name: str) -> int:
@@ -123,7 +124,7 @@ def test_no_module_is_imported_by_the_name_of_its_top_folder() -> None:
 
 
 def test_the_oracle_shares_no_code_with_the_engine() -> None:
-    paths = sorted((Path(fluvial.__file__).parent / "oracle").glob("*.py"))
+    paths = sorted((Path(fluvial.__file__).parent / "verify" / "oracle").glob("*.py"))
     assert len(paths) > 5
     for path in paths:
         for module in imports(path):
@@ -138,7 +139,7 @@ def test_the_declarations_that_the_oracle_reads_are_data_only() -> None:
     for module in DATA:
         imported = imports(found[module], when_imported=True) & found.keys()
         assert {name for name in imported if part(name) != "aggregates"} <= {
-            "fluvial.arguments",
+            "fluvial.parsing.arguments",
             "fluvial.errors",
             *DATA,
         }

@@ -12,7 +12,7 @@ import typer
 
 from fluvial.api.app import document
 from fluvial.cli import build_app
-from fluvial.metrics import ALL
+from fluvial.diagnostics.metrics import ALL
 from fluvial.settings import Settings
 
 RELEASES = sorted((Path(__file__).parents[2] / "data" / "interfaces").glob("*.json"))

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from fluvial.declare.graph import Catalog
 from fluvial.errors import ProvisioningError
+from fluvial.plan.graph import Catalog
 from fluvial.provision.topics import TopicSpec, ensure_topics, topic_specs
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.shipped import DECLARATION

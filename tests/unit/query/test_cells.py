@@ -15,7 +15,7 @@ from cassandra.util import Date
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.arrow import arrow_array
+from fluvial.columnar.arrow import arrow_array
 from fluvial.query import QueryError
 from fluvial.query.cells import RawPage, decoded
 
@@ -50,8 +50,8 @@ KINDS: dict[str, tuple[str, st.SearchStrategy[Any]]] = {
 @pytest.fixture(autouse=True, scope="module", params=[-1, 2**62], ids=["compiled", "interpreted"])
 def loops(request: pytest.FixtureRequest) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("fluvial.arrow.INTERPRETED_BYTES", request.param)
-        patch.setattr("fluvial.arrow.sys", SimpleNamespace(modules={}))
+        patch.setattr("fluvial.columnar.arrow.INTERPRETED_BYTES", request.param)
+        patch.setattr("fluvial.columnar.arrow.sys", SimpleNamespace(modules={}))
         yield
 
 

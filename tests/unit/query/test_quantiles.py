@@ -17,21 +17,21 @@ from fluvial.alerts import check
 from fluvial.api.live import LiveRowEncoder
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import StaticSchemas
-from fluvial.columns import doubles, repeat_text, spans_from_strings
+from fluvial.columnar.columns import doubles, repeat_text, spans_from_strings
+from fluvial.columnar.records import RecordColumns
+from fluvial.correct.replay.recompute import WindowRange
+from fluvial.correct.replay.side_tables import SideTableComparison
+from fluvial.correct.replay.writing import compare_rows, plain_table
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import AGGREGATES, Declaration, Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping
-from fluvial.oracle.sketches import quantile
+from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import table_spec
 from fluvial.query import QueryTable, TimeRange, describe_tables, plan
 from fluvial.query.plan import QUANTILES, limited, limits
-from fluvial.records import RecordColumns
-from fluvial.replay.recompute import WindowRange
-from fluvial.replay.side_tables import SideTableComparison
-from fluvial.replay.writing import compare_rows, plain_table
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
+from fluvial.verify.oracle.sketches import quantile
 from support.running_sink import CATALOG, SCHEMA_ID, encoded, minute_columns
 
 HOUR = TimeRange(datetime(2026, 3, 1, 12, tzinfo=UTC), datetime(2026, 3, 1, 13, tzinfo=UTC))

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.arrow import KeyTextError
+from fluvial.columnar.arrow import KeyTextError
 from fluvial.query import QueryError, QueryTable, TimeRange, iso, key_text, parse_key, plan, resolve
 from fluvial.query.plan import buckets_of
 

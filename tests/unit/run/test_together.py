@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 from faust.types import TP
 
-from fluvial.declare.graph import Catalog
-from fluvial.progress import no_report
+from fluvial.diagnostics.progress import no_report
+from fluvial.plan.graph import Catalog
 from fluvial.run.together import BACKFILL_RECORDS, _should_collect, _wait_for_no_lag
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.admin import GroupPosition

@@ -4,9 +4,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from fluvial.change import UnfinishedError
-from fluvial.change.progress import Backlog
-from fluvial.declare.graph import Catalog
+from fluvial.correct.rebuild import UnfinishedError
+from fluvial.correct.rebuild.progress import Backlog
+from fluvial.plan.graph import Catalog
 from fluvial.run import waiting
 from fluvial.settings import Settings
 

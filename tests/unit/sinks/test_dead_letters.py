@@ -10,10 +10,10 @@ from cassandra import OperationTimedOut
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema, read_datum
 from fluvial.cassandra import CassandraError
-from fluvial.columns import spans_from_strings
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.errors import DeadLetterLimitError
-from fluvial.records import RecordColumns, RowError
+from fluvial.plan.graph import Catalog
 from fluvial.run.sink import DeadLetterWriter, build_sink
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION

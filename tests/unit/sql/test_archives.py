@@ -11,8 +11,8 @@ from fluvial.api.access import ReadAccess, series_by_id
 from fluvial.api.app import api_app
 from fluvial.archive.reader import ArchiveError
 from fluvial.archive.writer import PartitionWriter, RowFormat
-from fluvial.arrow import UTC_MS
-from fluvial.records import RecordColumns, Spans
+from fluvial.columnar.arrow import UTC_MS
+from fluvial.columnar.records import RecordColumns, Spans
 from fluvial.settings import CassandraSettings, Settings, SqlSettings
 from fluvial.sql import Database, ForbiddenTableError, Options, TooMuchToReadError
 from fluvial.sql.results import table_schema

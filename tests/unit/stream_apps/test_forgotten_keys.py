@@ -12,7 +12,7 @@ from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
 from fluvial.engine import windows as engine
 from fluvial.engine.snapshots import arrays_of
-from fluvial.stream_apps.operators import windows as operators
+from fluvial.stream_apps.operators.windows import operator as operators
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import _rows
 from fluvial.transport.messages import PlainRecord

@@ -8,15 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columns import longs, repeat_text, spans_from_strings, string_lists
+from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, string_lists
+from fluvial.columnar.records import Column, EventColumns, take
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine import layout
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.producers.ticks import NO_TICK, completion_ticks
-from fluvial.records import Column, EventColumns, take
+from fluvial.stream_apps.operators.copy.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.operators.protocol import Copies, Flow, StageOutput
-from fluvial.stream_apps.operators.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.shipped import (
     AUTHOR_SESSIONS,
     DECLARATION,

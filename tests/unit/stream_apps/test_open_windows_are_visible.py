@@ -9,11 +9,11 @@ import pytest
 
 from fluvial import Count, Declaration, Distinct, Hopping, Increase, Mean, Pipeline, Session, Sum, Top, Tumbling
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
-from fluvial.declare.fingerprints import pipeline_fingerprint
-from fluvial.declare.graph import Catalog
-from fluvial.declare.previews import previews_in
 from fluvial.declare.topics import READINGS
-from fluvial.timestamps import ms_from_datetime
+from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.fingerprints import pipeline_fingerprint
+from fluvial.plan.graph import Catalog
+from fluvial.plan.previews import previews_in
 from support.aggregates import MEASURES, measures, write_schema
 from support.repairs import SteppedWorker, assert_same_tables, in_order
 from support.seeds import split_seeds

@@ -8,14 +8,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columns import longs, spans_from_strings
+from fluvial.columnar.columns import longs, spans_from_strings
+from fluvial.columnar.records import EventColumns
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, KEYED_TICK
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import TransportError
-from fluvial.records import EventColumns
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
-from fluvial.stream_apps.split_watch import CPU_SHARE, PAUSE_SECONDS, REPEAT_WARNING_SECONDS, SplitWarning, SplitWatch
+from fluvial.stream_apps.tasks.split_watch import (
+    CPU_SHARE,
+    PAUSE_SECONDS,
+    REPEAT_WARNING_SECONDS,
+    SplitWarning,
+    SplitWatch,
+)
 from fluvial.transport.partitioner import partition_for
 
 KEYS = st.none() | st.sampled_from(["", "a", "b", "sensor-1", "sensor-2", "sensor-10", "sensor-11"])

@@ -7,11 +7,11 @@ import numpy as np
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
-from fluvial.columns import repeat_text, spans_from_strings
+from fluvial.columnar.columns import repeat_text, spans_from_strings
+from fluvial.columnar.records import RecordColumns
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import plan_topics
 from fluvial.engine.snapshots import arrays_of
-from fluvial.records import RecordColumns
+from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit

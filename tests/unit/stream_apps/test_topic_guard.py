@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from fluvial.errors import CheckpointError, ProvisioningError, TransportError
-from fluvial.stream_apps.topic_guard import CHECK_SECONDS, MISSING_SECONDS, TopicGuard
+from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, MISSING_SECONDS, TopicGuard
 from fluvial.transport.admin import TopicShape
 
 SHAPES = {"readings": TopicShape("first", 4)}

@@ -11,10 +11,10 @@ SCRIPT = """
 import gc, random, sys
 import numpy as np
 from numba.core.registry import CPUDispatcher
-from fluvial.declare.graph import Catalog
-from fluvial.columns import repeat_text, spans_from_strings
+from fluvial.plan.graph import Catalog
+from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.transport.dead_letters import DeadLetterLimit
-from fluvial.records import RecordColumns
+from fluvial.columnar.records import RecordColumns
 from fluvial.stream_apps.encoding import encode_output, EncodedColumns
 from fluvial.cli.init import compile_code
 from fluvial.stream_apps.shipped import DECLARATION

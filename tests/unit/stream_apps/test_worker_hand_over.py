@@ -9,8 +9,8 @@ import pytest
 from faust.types import TP
 
 from fluvial.errors import PublishError
-from fluvial.stream_apps.catch_up import CatchUpReader
-from fluvial.stream_apps.checkpoint_writer import LONG_PAUSE_SECONDS, CheckpointWriter
+from fluvial.stream_apps.tasks.catch_up import CatchUpReader
+from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, CheckpointWriter
 from fluvial.stream_apps.worker import Worker
 
 

@@ -10,7 +10,7 @@ from fluvial import Calendar, Declaration, Pipeline, Tumbling, testing
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
 from fluvial.declare.windows import Window
-from fluvial.timestamps import ms_from_datetime
+from fluvial.parsing.timestamps import ms_from_datetime
 from support import sql
 
 DISTINCT_READINGS = "SELECT DISTINCT * FROM readings"

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives import serialization
 from faust.transport.drivers.aiokafka import credentials_to_aiokafka_auth
 from pydantic import SecretStr
 
+from fluvial.diagnostics.logs import KAFKA_CLIENT
 from fluvial.errors import SettingsError
-from fluvial.logs import KAFKA_CLIENT
 from fluvial.settings import KafkaSettings
 from fluvial.transport.app import BatchTopic, batch_app
 from fluvial.transport.connection import (

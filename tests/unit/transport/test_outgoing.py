@@ -8,7 +8,7 @@ from aiokafka.record.memory_records import MemoryRecords
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.transport.outgoing import (
     ProducerIdentity,
     ProducerRecord,

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError, TransportError
 from fluvial.producers.gateway.ingest import BatchRejectedError
 from fluvial.settings import KafkaSettings

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 from confluent_kafka import KafkaError
 
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
 from fluvial.transport import producer
 from fluvial.transport.messages import read_to_end

@@ -9,7 +9,8 @@ from numpy.typing import NDArray
 from fluvial.aggregates import Aggregate, Count, OrderedAggregate, Top
 from fluvial.aggregates.base import SketchAggregate
 from fluvial.aggregates.named import NamedAggregates
-from fluvial.columns import longs, repeat_text
+from fluvial.columnar.columns import longs, repeat_text
+from fluvial.columnar.records import I64, Column, Mask
 from fluvial.declare.windows import Window
 from fluvial.engine.accumulators.base import Accumulator, Context, Extent, Inputs, state_key
 from fluvial.engine.accumulators.ordered import OrderedAccumulator
@@ -19,7 +20,6 @@ from fluvial.engine.accumulators.sketches import SketchAccumulator
 from fluvial.engine.hashing import Interner
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.tape import Tape
-from fluvial.records import I64, Column, Mask
 
 # So many texts that no state has any more are always tolerated.
 UNUSED_TEXTS = 4_096

@@ -14,6 +14,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates.base import Aggregate
+from fluvial.columnar.records import I64, Column, Mask
 from fluvial.compiling import inlined, internal, non_negative, prefetch
 from fluvial.declare.windows import Window
 from fluvial.engine.accumulators.base import Context, Extent, Inputs, RecordAccumulator
@@ -22,7 +23,6 @@ from fluvial.engine.layout import ADD, AHEAD_STEPS, CLOSE, READING, SKIP, SMALLE
 from fluvial.engine.regions import Regions, allocate, copy_region, free_region, has_room, ranges, release
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
-from fluvial.records import I64, Column, Mask
 
 # Two states of each key only save time: `before` has passed its first readings, and `inside` those up to some point of
 # the window that starts at `inside_start`. A number of 0 readings means that the state has to be computed again.

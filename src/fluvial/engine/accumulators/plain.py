@@ -2,12 +2,12 @@
 
 import numpy as np
 
+from fluvial.columnar.records import Column
 from fluvial.compiling import items_at, non_negative, prefetch
 from fluvial.engine.accumulators.base import Inputs, RecordAccumulator, adding_method
 from fluvial.engine.accumulators.methods import template_name
 from fluvial.engine.layout import ADD, AHEAD_STEPS, CLOSE, SKIP
 from fluvial.engine.tape import Tape
-from fluvial.records import Column
 
 add_event = merge_state = template_name
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import load_schema
-from fluvial.columns import string_lists
+from fluvial.columnar.columns import string_lists
 from fluvial.producers.convert.hashtags import normalise_hashtags, with_normal_hashtags
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.feeds.messages import parse_mastodon

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from fluvial.cli.infer import declaration_text
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.producers.external.inference import Suggestion, suggest
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.sampling import InferenceError, detect_format

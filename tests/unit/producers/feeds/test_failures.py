@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from fluvial.avro.schema import load_schema
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PrivacyRules, PseudonymKey, topic_privacy_rules
 from fluvial.producers.feeds import connector, sources
 from fluvial.producers.feeds.connector import FeedCursors

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from websockets.asyncio.server import ServerConnection, serve
 
+from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
 from fluvial.producers.feeds import sources
 from fluvial.producers.feeds.messages import parse_jetstream, parse_mastodon, parse_post, parse_wikimedia, plain_text
 from fluvial.producers.feeds.sources import EventStreamSource, JetstreamSource, NdjsonSource
-from fluvial.records import Spans
 from support.feeds import MemoryCursors, feeder, run_until
 from support.gateway_ingest import POSTS, HeldPublisher, event_validator
 from support.transport import eventually

@@ -12,16 +12,16 @@ from typer.testing import CliRunner, Result
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import load_schema
 from fluvial.cli import build_app
+from fluvial.columnar.records import Spans
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.plans import plan_topics
+from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import FileSummary, Importer
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.ticks import TIME_PROBE, broker_clock, completion_ticks
-from fluvial.records import Spans
 from fluvial.run import importing
 from fluvial.stream_apps.import_check import ImportCheck
 from fluvial.stream_apps.shipped import SENSOR_MINUTE

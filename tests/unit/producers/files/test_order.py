@@ -9,7 +9,8 @@ import pytest
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import load_schema
-from fluvial.columns import double_lists, doubles, longs, spans_from_strings, string_lists
+from fluvial.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
+from fluvial.columnar.records import Column, Spans
 from fluvial.producers.files import csv_file, event_order
 from fluvial.producers.files.checks import check_ordered_files
 from fluvial.producers.files.event_order import EventSorter
@@ -17,7 +18,6 @@ from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.producers.files.importing import Importer
 from fluvial.producers.files.rejections import RejectedFile
-from fluvial.records import Column, Spans
 from support.importing import READING, open_source, plan, rows
 
 

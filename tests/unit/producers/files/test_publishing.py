@@ -12,12 +12,13 @@ from typer.testing import CliRunner
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import load_schema
 from fluvial.cli import build_app
-from fluvial.columns import spans_from_strings
-from fluvial.declare.graph import Catalog
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import Spans
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Tumbling
 from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import completing_pipelines, event_topic
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest
@@ -25,7 +26,6 @@ from fluvial.producers.files.importing import FileProgress, FileSummary, Importe
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.ticks import NO_TICK, CompletionTicks
-from fluvial.records import Spans
 from fluvial.run import importing
 from fluvial.run.importing import import_files, import_plan, rejected_path
 from fluvial.settings import Settings

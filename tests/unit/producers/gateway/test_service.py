@@ -12,7 +12,7 @@ import httpx
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from fluvial.declare.graph import Catalog
+from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import clock_from
 from fluvial.run import gateway as service
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings

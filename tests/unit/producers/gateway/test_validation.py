@@ -9,7 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial.avro.schema import load_schema
-from fluvial.columns import spans_from_strings
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.records import Doubles, Spans
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage
@@ -23,7 +24,6 @@ from fluvial.producers.gateway.validation import (
     column_from_json,
     frame_events,
 )
-from fluvial.records import Doubles, Spans
 from fluvial.schemas import sparkplug_pb2
 from support.gateway_ingest import NOW_MS, POSTS, event_validator, reading
 

@@ -10,22 +10,22 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial.avro.schema import StaticSchemas
-from fluvial.columns import longs, spans_from_strings
+from fluvial.columnar.columns import longs, spans_from_strings
+from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Threshold, ZScore
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.declare.pipelines import Declaration, Pipeline
-from fluvial.erasure.topics import RecordMatcher, Subject, searched_topics
-from fluvial.oracle.alerts import AlertRow, changes_of_rows
-from fluvial.stream_apps.alert_corrections import evaluation
-from fluvial.stream_apps.alert_corrections.evaluation import CorrectionJob, compute_answers
-from fluvial.stream_apps.alert_corrections.messages import HEADER, message_record, request_records
-from fluvial.stream_apps.alert_corrections.service import alert_operators, pending_corrections
+from fluvial.stream_apps.operators.alerts.corrections import evaluation
+from fluvial.stream_apps.operators.alerts.corrections.evaluation import CorrectionJob, compute_answers
+from fluvial.stream_apps.operators.alerts.corrections.messages import HEADER, message_record, request_records
+from fluvial.stream_apps.operators.alerts.corrections.service import alert_operators, pending_corrections
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.shipped import SENSOR_HOUR
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.memory import ANY_TIME_MS
 from fluvial.transport.messages import PlainRecord
 from fluvial.transport.publisher import ProducerRecord
+from fluvial.verify.oracle.alerts import AlertRow, changes_of_rows
 from support.alert_rules import bounded, z_scores
 from support.engine import rows_of
 from support.stages import Stages, fetch, tick

@@ -12,21 +12,21 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from fluvial.columns import doubles, longs, spans_from_strings
+from fluvial.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.columnar.records import EventColumns, Spans
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
-from fluvial.declare.graph import Catalog
 from fluvial.declare.pipelines import Declaration, Pipeline
-from fluvial.declare.plans import plan_topics
 from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
 from fluvial.errors import CheckpointError, PipelineError
-from fluvial.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
-from fluvial.oracle.oracle import run
-from fluvial.records import EventColumns, Spans
-from fluvial.stream_apps.operators.alert_state import series_key
-from fluvial.stream_apps.operators.alerts import Columns, Origin, RowRule
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import plan_topics
+from fluvial.stream_apps.operators.alerts.operator import Columns, Origin, RowRule
+from fluvial.stream_apps.operators.alerts.state import series_key
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.verify.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
+from fluvial.verify.oracle.oracle import run
 from support import large_stages
 from support.alert_rules import bounded, changes_of, evaluate, row_rules, silence_records, z_scores
 from support.logs import FIELDS, batchings, cut, logs, pipelines

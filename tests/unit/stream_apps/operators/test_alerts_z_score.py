@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from fluvial.declare.alert_rules import AlertRule, Condition, RateOfChange, Silence, Threshold, ZScore
-from fluvial.oracle.alerts import AlertChange
-from fluvial.oracle.oracle import Record
 from fluvial.stream_apps.shipped import SENSOR_HOUR
+from fluvial.verify.oracle.alerts import AlertChange
+from fluvial.verify.oracle.oracle import Record
 from support.alert_rules import evaluate
 
 DATA = Path(__file__).parents[3] / "data"

@@ -10,21 +10,21 @@ import pytest
 from fluvial import Computed, Pipeline, Table, Tumbling
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas
-from fluvial.columns import doubles, longs, spans_from_strings
-from fluvial.declare.plans import plan_topics
-from fluvial.declare.row_schemas import result_schema
+from fluvial.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.columnar.records import EventColumns, RecordColumns
 from fluvial.engine.layout import EVENT
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError, PipelineError, SchemaError
-from fluvial.oracle.oracle import Record, run
+from fluvial.plan.plans import plan_topics
+from fluvial.plan.row_schemas import result_schema
 from fluvial.provision.tables import table_spec
-from fluvial.records import EventColumns, RecordColumns
 from fluvial.stream_apps.operators import functions
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.verify.oracle.oracle import Record, run
 from support.engine import rows_of, to_list
 
 NULLABLE = {"type": ["null", "string"], "default": None}

@@ -6,7 +6,7 @@ import pytest
 
 from fluvial import Pipeline, Tumbling
 from fluvial.errors import CheckpointError
-from fluvial.stream_apps.operators import repartition
+from fluvial.stream_apps.operators.copy import repartition
 from support.engine import rows_of
 from support.meters import END, MINUTE, READINGS, START, declaration, expected_rows, readings
 from support.sql import differences

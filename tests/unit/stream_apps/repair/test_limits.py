@@ -25,18 +25,18 @@ from fluvial import (
     testing,
 )
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.graph import Catalog
 from fluvial.declare.topics import READINGS
+from fluvial.diagnostics.metrics import REPAIR_PENDING, REPAIRS
 from fluvial.errors import PipelineError
-from fluvial.metrics import REPAIR_PENDING, REPAIRS
+from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.graph import Catalog
 from fluvial.provision.topics import topic_specs
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.operators import repartition
+from fluvial.stream_apps.operators.copy import repartition
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair import index, pending, recompute
 from fluvial.stream_apps.repair.recompute import StartRange
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.timestamps import ms_from_datetime
 from support.aggregates import Rises
 from support.repairs import SteppedWorker, assert_same_tables, in_order
 

@@ -1,0 +1,1 @@
+"""Commands that correct stored results: replay, rebuild and erase."""

@@ -1,0 +1,82 @@
+"""Where an id remains after an erasure, and until when."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import ConfigResource
+
+from fluvial.declare.pipelines import Pipeline
+from fluvial.errors import TransportError
+from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.plan.graph import Catalog
+from fluvial.plan.row_schemas import field_kind, without_null
+from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import admin_client
+
+TIMEOUT_SECONDS = 30.0
+# Kafka's default, for services that do not show the setting.
+SEGMENT_MS = 7 * 86_400_000
+UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
+UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
+
+
+@dataclass(frozen=True, slots=True)
+class Remaining:
+    """A topic or table that may still have the id, and the date or the action that removes it."""
+
+    place: str
+    until: str
+
+
+def remaining_in_topics(kafka: KafkaSettings, last_published_ms: Mapping[str, int]) -> list[Remaining]:
+    """Return by when Kafka deletes the records that are published to each topic until a given time. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    if not last_published_ms:
+        return []
+    admin = admin_client(kafka)
+    resources = [ConfigResource(ConfigResource.Type.TOPIC, topic) for topic in last_published_ms]
+    try:
+        described: Any = admin.describe_configs(resources, request_timeout=TIMEOUT_SECONDS)
+        configs = {
+            resource.name: {name: entry.value for name, entry in future.result().items()}
+            for resource, future in described.items()
+        }
+    except KafkaException as e:
+        raise TransportError(
+            f"cannot read the retention of topics: {e.args[0].str()}", hint="check Kafka with `fluvial status`"
+        ) from None
+    return [Remaining(topic, deletion_date(configs[topic], ms)) for topic, ms in last_published_ms.items()]
+
+
+def deletion_date(config: Mapping[str, str | None], published_ms: int) -> str:
+    """Return the latest date on which a topic with these settings still has a record."""
+    retention_ms = int(config.get("retention.ms") or -1)
+    if retention_ms < 0 or "delete" not in (config.get("cleanup.policy") or "delete"):
+        return "indefinitely: the topic has no retention"
+    # Kafka deletes whole segments, when their last record is old enough.
+    return date_text(published_ms + retention_ms + int(config.get("segment.ms") or SEGMENT_MS))
+
+
+def date_text(ms: int) -> str:
+    """Return the day of a time, in UTC."""
+    try:
+        return datetime_from_ms(ms).date().isoformat()
+    except OverflowError:
+        return "indefinitely"
+
+
+def columns_naming(catalog: Catalog, pipeline: Pipeline, field: str) -> Iterator[str]:
+    """Yield the aggregates of a pipeline that can name an id among others, such as a list of the most active authors."""
+    types = {
+        column["name"]: without_null(column["type"]) for column in catalog.schema_of(pipeline.result_topic)["fields"]
+    }
+    for name, aggregate in pipeline.named_aggregates.items():
+        if field not in pipeline.key and field in dict(aggregate.input_fields()):
+            item = types[name]["items"] if field_kind(types[name]) == "list" else types[name]
+            if field_kind(item) == "text":
+                yield name

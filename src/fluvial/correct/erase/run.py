@@ -1,0 +1,333 @@
+"""One erasure: find what is stored under an id in Kafka, Cassandra and archives, and then erase it."""
+
+import asyncio
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+
+import numpy as np
+
+from fluvial.alerts.stored import TABLE as ALERTS_TABLE
+from fluvial.archive.erasing import count_archived, erase_archived
+from fluvial.archive.reader import Place
+from fluvial.avro.registry import Registry
+from fluvial.cassandra import DRIVER_ERRORS, connected
+from fluvial.columnar.records import I64, RecordColumns
+from fluvial.correct.erase.archives import find_missing_archives, list_archives
+from fluvial.correct.erase.remaining import (
+    UNTIL_COMPACTION,
+    UNTIL_REPROCESSING,
+    Remaining,
+    columns_naming,
+    date_text,
+    remaining_in_topics,
+)
+from fluvial.correct.erase.tables import ExpectedRows, SubjectTables, TableRows
+from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
+from fluvial.correct.replay.sources import TopicSource
+from fluvial.declare.pipelines import Pipeline
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
+from fluvial.producers.convert.privacy import stored_ids
+from fluvial.producers.external.erased_ids import store_erased_ids
+from fluvial.query import describe_tables
+from fluvial.query.tables import CATALOGUE, no_answer
+from fluvial.settings import Settings
+from fluvial.sinks.scans import lifetime_of, table_lifetimes
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.transport.admin import partition_counts
+from fluvial.transport.deployment import Deployment, read_deployment
+from fluvial.transport.erased import (
+    ERASED_TOPIC,
+    NOTHING_ERASED,
+    ErasedWindows,
+    existing_topics,
+    read_erased,
+    select_records,
+    store_erased,
+    without_erased,
+)
+from fluvial.transport.messages import write_records
+from fluvial.transport.reading import PartitionId
+
+
+class ErasureError(FluvialError):
+    """Nothing can be stored under the given field."""
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """What is stored in one place: ``count`` events, rows or series."""
+
+    place: str
+    what: str
+    count: int
+
+
+class Erasure:
+    """Finds and erases what is stored under the value of a field, such as ``author_id``. Blocking."""
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, name: str, value: str, archives: Sequence[Place] = ()
+    ) -> None:
+        """Prepare it, without connecting. ``archives`` are rewritten in addition to those of the settings.
+
+        Raises:
+            ErasureError: the field is not the record key of an event topic, or a key field of events that have none.
+            SettingsError: pseudonyms of the value cannot be computed.
+        """
+        id_fields = _id_fields(catalog)
+        if name not in id_fields:
+            raise ErasureError(
+                f"no event topic has the record key {name}", hint=f"record keys are {', '.join(sorted(id_fields))}"
+            )
+        self._settings = settings
+        self._catalog = catalog
+        self._subject = Subject(name, frozenset(stored_ids(settings.gateway, name, value)))
+        self._archives = list_archives(settings, archives)
+        self._topics = searched_topics(catalog, name)
+        self._erased_before = NOTHING_ERASED
+        self._deployment = Deployment(settings.worker.generation)
+        self._offsets: dict[PartitionId, list[I64]] = defaultdict(list)
+        # Also by records that were erased before.
+        self._topics_with_id: set[str] = set()
+        self._existing_topics: frozenset[str] = frozenset()
+        self._ids_in_use: set[bytes] = set()
+        self._expected = ExpectedRows(name)
+        self._tables: list[TableRows] = []
+        self._archived: list[tuple[Place, str]] = []
+        # The record keys of its versions, by the topic of each lookup.
+        self._version_keys: dict[str, list[str]] = defaultdict(list)
+
+    def find(self, report: ReportProgress = no_report) -> list[Found]:
+        """Return what is stored and not erased yet, place by place.
+
+        Raises:
+            FluvialError: a server does not answer, or an archive is damaged.
+        """
+        self._existing_topics = existing_topics(self._settings.kafka)
+        self._erased_before = read_erased(self._settings.kafka)
+        with self._matchers() as matchers:
+            places = [
+                *self._find_in_kafka(matchers, report),
+                *self._find_in_tables(report),
+                *self._find_in_archives(matchers, report),
+            ]
+        return [place for place in places if place.count]
+
+    def erase(self, report: ReportProgress = no_report) -> None:
+        """Erase what `find` has found. If this is interrupted, repeat both.
+
+        Raises:
+            ProvisioningError: Kafka has no topic for the list of erased records.
+            FluvialError: a server does not answer, or another process archives one of the topics.
+        """
+        kafka = self._settings.kafka
+        partition_counts(kafka, {kafka.topic(ERASED_TOPIC)})  # fails if the topic is missing
+        store_erased_ids(kafka, self._catalog, self._subject.field, self._subject.ids)
+        with self._matchers() as matchers:
+            for place, topic in self._archived:
+                report(ProgressStep("archive", f"{topic} in {place}"))
+                erase_archived(place, topic, matchers[topic].in_archived)
+        for topic, keys in self._version_keys.items():
+            write_records(kafka, topic, dict.fromkeys(keys))
+        # Replays and rebuilds take a generation, and then read this list. An erasure writes the list, and then reads their
+        # generations. So each of them either ignores the records, or writes below the tombstones.
+        offsets = {place: np.sort(np.concatenate(parts)) for place, parts in self._offsets.items()}
+        store_erased(kafka, offsets, self._settings.worker.generation)
+        self._deployment = read_deployment(self._settings)
+        store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
+
+    @property
+    def may_be_unfinished(self) -> bool:
+        """Whether Kafka has records of the id. Even if all are listed as erased, that run may have ended before the tables."""
+        return bool(self._topics_with_id)
+
+    def remaining(self) -> list[Remaining]:
+        """Return where the id remains after `erase`, according to `find`.
+
+        Raises:
+            TransportError: Kafka does not answer.
+        """
+        now_ms = time.time_ns() // 1_000_000
+        with_id = [topic for topic in self._topics if topic.name in self._topics_with_id]
+        published_ms = {topic.name: now_ms for topic in with_id if not topic.lookup_field}
+        published_ms |= dict.fromkeys(self._topics_of_open_windows(), now_ms + self._longest_open_ms())
+        aggregates = []
+        for pipeline in self._affected_pipelines():
+            for column in columns_naming(self._catalog, pipeline, self._subject.field):
+                until = f"`fluvial replay {pipeline.name}`; archives keep the old rows"
+                aggregates.append(Remaining(f"column {column} of {pipeline.name}", until))
+                if pipeline.result_topic in self._existing_topics:
+                    published_ms[pipeline.result_topic] = now_ms + pipeline.idle_timeout_ms
+        return [
+            *remaining_in_topics(self._settings.kafka, published_ms),
+            *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
+            # They keep the names of keys after all records have expired, so nothing shows that they do not have the id.
+            Remaining(self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group)), UNTIL_REPROCESSING),
+            *aggregates,
+            *find_missing_archives(self._archives),
+            *(
+                Remaining(topic.source.topic, "the system that owns this topic deletes it")
+                for topic in self._catalog.external_topics()
+                if topic.source is not None and topic.name in self._topics_with_id
+            ),
+        ]
+
+    def repeat_after(self) -> str | None:
+        """Return the date after which to erase again, if windows that are open can lead to records that nothing ignores."""
+        result_topics = {pipeline.result_topic for pipeline in self._catalog.pipelines}
+        if not self._offsets or result_topics.issuperset(self._topics_of_open_windows()):
+            return None
+        return date_text(time.time_ns() // 1_000_000 + self._longest_open_ms())
+
+    @contextmanager
+    def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:
+        with Registry(self._settings.registry) as registry:
+            pipelines = self._catalog.pipelines
+            yield {topic.name: RecordMatcher(topic, self._subject, pipelines, registry) for topic in self._topics}
+
+    # --- Kafka
+
+    def _find_in_kafka(self, matchers: dict[str, RecordMatcher], report: ReportProgress) -> Iterator[Found]:
+        for topic, matcher in matchers.items():
+            if topic in self._existing_topics:
+                yield Found(topic, "records in Kafka", asyncio.run(self._read_topic(matcher, report)))
+
+    async def _read_topic(self, matcher: RecordMatcher, report: ReportProgress) -> int:
+        count = 0
+        async with TopicSource(self._settings.kafka, matcher.topic.name) as source:
+            bounds = (await source.extent(0)).bounds
+            done, total = 0, sum(end - first for first, end in bounds.values())
+            async for batch in source.read(bounds):
+                count += await asyncio.to_thread(self._add_records, matcher, await asyncio.to_thread(batch.columns))
+                done += batch.next_offset - batch.first_offset
+                report(ProgressStep(matcher.topic.name, "reading", min(done, total), total))
+        return count
+
+    def _add_records(self, matcher: RecordMatcher, records: RecordColumns) -> int:
+        """Note the subject's records of a batch; return the number of those that were not erased before."""
+        records = select_records(records, np.flatnonzero(matcher.in_records(records)))
+        if len(records):
+            self._topics_with_id.add(records.topic)
+            if not matcher.topic.lookup_field and matcher.topic.wraps is None and not matcher.topic.is_alerts:
+                self._add_windows(matcher, records)
+        records = without_erased(records, self._erased_before)
+        if len(records):
+            self._offsets[records.topic, records.partition].append(records.offset)
+            if matcher.topic.lookup_field:
+                self._version_keys[records.topic] += [
+                    (key or b"").decode(errors="replace") for key in records.key.tolist()
+                ]
+        return len(records)
+
+    def _add_windows(self, matcher: RecordMatcher, records: RecordColumns) -> None:
+        events = matcher.decode(records)
+        self._ids_in_use |= matcher.ids_in(events)
+        readers = {pipeline.source: pipeline.event_time for pipeline in self._catalog.pipelines}
+        event_topics = {name: topic.event_time for name, topic in self._catalog.event_topics.items()}
+        readers |= {rekey.topic: rekey.event_time for rekey in self._catalog.rekeys}
+        time_field = (readers | event_topics).get(records.topic, "window_start")
+        is_valid = events.ok
+        if records.topic in event_topics:
+            # An event far in the future has no window, and must not hide the id's rows until then.
+            latest_ms = records.timestamp + int(self._settings.worker.max_ahead_seconds * 1000)
+            is_valid = is_valid & (events.longs(time_field).values <= latest_ms)
+        rows = np.flatnonzero(is_valid)
+        for pipeline in self._catalog.pipelines:
+            topics = {pipeline.result_topic, *upstream_topics(self._catalog, pipeline)}
+            topics -= set(pipeline.copy_topics[:-1])  # among both sides of a join, the right one lacks the key
+            if self._subject.field in pipeline.key and records.topic in topics:
+                offsets = records.offset if records.topic == pipeline.source else None
+                if records.topic == pipeline.result_topic:
+                    offsets = events.longs("source_offset").values
+                self._expected.add(pipeline, events.columns, rows, time_field, offsets)
+
+    def _affected_pipelines(self) -> list[Pipeline]:
+        """Return the pipelines whose rows are computed from records with the id."""
+        return [
+            p for p in self._catalog.pipelines if self._topics_with_id.intersection(upstream_topics(self._catalog, p))
+        ]
+
+    def _topics_of_open_windows(self) -> list[str]:
+        """Return the topics to which workers may still publish the id, when its windows close."""
+        pipelines = [pipeline for pipeline in self._affected_pipelines() if self._subject.field in pipeline.key]
+        topics = {pipeline.result_topic for pipeline in pipelines}
+        topics |= {rekey.topic for rekey in self._catalog.rekeys if rekey.source in topics}
+        has_alerts = any(rule.pipeline == pipeline.name for rule in self._catalog.alerts for pipeline in pipelines)
+        return [
+            topic.name
+            for topic in self._topics
+            if topic.name in self._existing_topics and (topic.name in topics or (topic.is_alerts and has_alerts))
+        ]
+
+    def _longest_open_ms(self) -> int:
+        """Return for how long the windows of a key stay open without further events."""
+        keyed = (pipeline for pipeline in self._catalog.pipelines if self._subject.field in pipeline.key)
+        return max((pipeline.idle_timeout_ms for pipeline in keyed), default=0)
+
+    # --- Cassandra
+
+    def _find_in_tables(self, report: ReportProgress) -> Iterator[Found]:
+        cassandra = self._settings.cassandra
+        lifetimes = table_lifetimes(self._catalog.pipelines, self._settings.sink)
+        with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            tables = SubjectTables(session, self._subject, self._catalog.pipelines)
+            for table in describe_tables(session, cassandra.keyspace):
+                report(ProgressStep("tables", table.name))
+                try:
+                    rows = tables.find(table, lifetime_of(table.name, lifetimes))
+                except DRIVER_ERRORS as e:
+                    raise no_answer(table.name, e) from None
+                if rows is not None:
+                    rows.keys |= self._expected.keys[table.name]
+                    self._tables.append(rows)
+        yield from (Found(rows.table.name, "rows", rows.count) for rows in self._tables)
+        yield Found(CATALOGUE, "series", sum(len(rows.series) for rows in self._tables))
+
+    def _delete_rows(self, report: ReportProgress) -> dict[str, ErasedWindows]:
+        """Delete the rows of all tables. Return the same deletions by result topic, for rows that are published later."""
+        cassandra, windows = self._settings.cassandra, {}
+        until_ms = max([self._expected.newest_ms, *(rows.newest_ms for rows in self._tables)])
+        result_topics = {pipeline.name: pipeline.result_topic for pipeline in self._catalog.pipelines}
+        with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            tables = SubjectTables(session, self._subject, self._catalog.pipelines)
+            for rows in self._tables:
+                report(ProgressStep("tables", rows.table.name))
+                rows.expect(self._expected.offsets[rows.table.name], self._generation_of(rows.table.name))
+                try:
+                    generation = tables.delete(rows, until_ms, self._generation_of(rows.table.name))
+                except DRIVER_ERRORS as e:
+                    raise no_answer(rows.table.name, e) from None
+                topic = result_topics.get(rows.table.name)
+                if topic in self._topics_of_open_windows() and self._ids_in_use:
+                    windows[str(topic)] = ErasedWindows.of(self._subject.field, self._ids_in_use, until_ms, generation)
+        return windows
+
+    def _generation_of(self, table: str) -> int:
+        """Return the highest generation in which workers write a table."""
+        pipelines = [rule.pipeline for rule in self._catalog.alerts] if table == ALERTS_TABLE else []
+        return max(map(self._deployment.generation, [table, *pipelines]))
+
+    # --- archives
+
+    def _find_in_archives(self, matchers: dict[str, RecordMatcher], report: ReportProgress) -> Iterator[Found]:
+        for place in self._archives:
+            for topic, matcher in matchers.items():
+                report(ProgressStep("archive", f"{topic} in {place}"))
+                if count := count_archived(place, topic, matcher.in_archived):
+                    self._archived.append((place, topic))
+                    yield Found(f"{topic} in {place}", "archived records", count)
+
+
+def _id_fields(catalog: Catalog) -> set[str]:
+    """Return the fields that identify someone or something: record keys, and key fields of events without a record key."""
+    fields = {topic.key for topic in catalog.event_topics.values() if topic.key}
+    without_key = {name for name, topic in catalog.event_topics.items() if not topic.key}
+    for pipeline in catalog.pipelines:
+        if without_key.intersection(upstream_topics(catalog, pipeline)):
+            fields.update(pipeline.key)
+    return fields

@@ -1,0 +1,188 @@
+"""Compare declarations with checkpoints and with the record of rebuilds. No server is contacted."""
+
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+
+from fluvial.aggregates.named import NamedAggregates
+from fluvial.correct.rebuild.deployed import Deployed
+from fluvial.correct.rebuild.steps import writer_of
+from fluvial.declare.alert_rules import AlertRule
+from fluvial.declare.pipelines import Pipeline, Rekey
+from fluvial.errors import PipelineError
+from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.descriptions import DIGEST, declaration_digest, describe_pipeline
+from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint, rule_fingerprint
+from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.rebuilds import reader_of
+from fluvial.transport.deployment import Rebuild
+
+_UNDESCRIBED = "its declaration differs from the one that the workers have computed"
+
+
+def has_state(pipeline: Pipeline, deployed: Deployed) -> bool:
+    """Return whether workers have computed a pipeline, or a rebuild of it has begun."""
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    if rebuild is not None:
+        return rebuild.status != "removed"
+    return any(any(deployed.stored(name)) for name in (pipeline.name, f"rekey:{pipeline.repartition_topic}"))
+
+
+def pipeline_changes(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed) -> list[str]:
+    """Return why the state of a pipeline cannot be continued; nothing if it can, or if there is none."""
+    reasons = []
+    if _is_declared_otherwise(pipeline, plan, deployed):
+        reasons += describe_changes(deployed.description(pipeline.name), describe_pipeline(pipeline))
+    for rule in plan.alerts.get(pipeline.name, ()):
+        reasons += _rule_changes(rule, pipeline, deployed)
+    raised_by = deployed.deployment.raised_by(pipeline.name)
+    if any(state.raised_by > raised_by for state in deployed.stored(pipeline.name)):
+        reasons.append("the record of its last rebuild is lost")
+    return reasons + list(_retention_overtakes(pipeline, deployed))
+
+
+def keeps_its_columns(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed, new_columns: Collection[str]) -> bool:
+    """Return whether the workers have computed this declaration, except for the aggregates of some new columns."""
+    aggregates = pipeline.aggregates
+    names = [name for name in aggregates if name not in new_columns]
+    if not names or not deployed.current(pipeline.name, pipeline.name):
+        return False
+    former = (
+        NamedAggregates({name: aggregates[name] for name in names}) if isinstance(aggregates, Mapping) else tuple(names)
+    )
+    try:
+        return not _is_declared_otherwise(replace(pipeline, aggregates=former), plan, deployed)
+    except PipelineError:  # such as a distinct field without its aggregate
+        return False
+
+
+def rekey_changes(rekey: Rekey, deployed: Deployed) -> list[str]:
+    """Return why the copies in a declared rekeyed topic no longer follow from its declaration."""
+    rebuild = deployed.deployment.rebuilds.get(rekey.topic)
+    is_changed = _copies_differ(rekey, deployed) or (rebuild is not None and rebuild.digest != digest_of(rekey))
+    return [f"what is copied to {rekey.topic} has changed"] if is_changed else []
+
+
+def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> list[str]:
+    """Return the differences between two descriptions of a pipeline that are known to differ."""
+    changes = []
+    for part in dict.fromkeys([*declared, *stored] if stored else []):
+        before, after = stored.get(part), declared.get(part)
+        if part == DIGEST or before == after:
+            continue
+        if before is None or after is None:
+            changes.append(f"{part} is new: {after}" if before is None else f"{part} is removed")
+        else:
+            changes.append(f"{part} changes from {before} to {after}")
+    return changes or [_UNDESCRIBED]
+
+
+def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
+    """Return why the checkpoints of a topic do not fit its log, and whether events are gone; None if they fit."""
+    log = deployed.log(topic)
+    for partition, manifest in sorted(deployed.checkpoints_of(topic).items()):
+        stored_id, partitions = manifest.values.get("topic_id"), manifest.values.get("partitions")
+        if not log.end_offsets or (stored_id and log.topic_id and stored_id != log.topic_id):
+            return f"topic {topic} was deleted{' and created again' if log.end_offsets else ''}", True
+        if partition >= len(log.end_offsets) or manifest.next_offset > log.end_offsets[partition]:
+            return f"{topic}[{partition}] has lost records that the workers have read", True
+        if partitions not in (None, len(log.end_offsets)):
+            return f"topic {topic} has {len(log.end_offsets)} partitions instead of {partitions}", False
+    return None
+
+
+def removed_pipelines(declared: Iterable[Pipeline], deployed: Deployed) -> list[str]:
+    """Return the pipelines that have a state but are no longer declared."""
+    rebuilds = deployed.deployment.rebuilds
+    names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
+    names |= {name for name in rebuilds if "." not in name}
+    names -= {name for pipeline in declared for name in (pipeline.name, writer_of(pipeline))}
+    return sorted(name for name in names if name not in rebuilds or rebuilds[name].status != "removed")
+
+
+def rule_notes(plans: Mapping[str, TopicPlan], declared: Iterable[AlertRule], deployed: Deployed) -> list[str]:
+    """Return the changes of alert rules that need no rebuild."""
+    stored = {
+        name.removeprefix("alert:")
+        for place, manifest in deployed.manifests.items()
+        for name in manifest.values["components"]
+        if name.startswith("alert:") and place.topic in plans
+    }
+    notes = [
+        f"Alert rule {name!r} is removed. Its alerts stay in the table."
+        for name in sorted(stored - {rule.name for rule in declared})
+    ]
+    return notes + [
+        f"Alert rule {rule.name!r} is new. It begins at its `since`, without a rebuild."
+        for plan in plans.values()
+        for rules in plan.alerts.values()
+        for rule in rules
+        if rule.name not in stored and deployed.checkpoints_of(plan.topic) and _is_ahead(rule, plan.topic, deployed)
+    ]
+
+
+def _is_declared_otherwise(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed) -> bool:
+    name, rebuild = pipeline.name, deployed.deployment.rebuilds.get(pipeline.name)
+    if rebuild is not None and rebuild.status != "removed" and rebuild.digest != declaration_digest(pipeline):
+        return True
+    if pipeline.rekey is not None and pipeline.is_repartitioned:
+        if _copies_differ(pipeline.rekey, deployed):
+            return True
+    elif deployed.current(f"rekey:{pipeline.repartition_topic}", name):
+        return True
+    if plan.upstream and lost_checkpoints(plan.upstream, deployed):
+        return False  # the fingerprint depends on the number of its partitions
+    upstream_partitions = len(deployed.log(plan.upstream).end_offsets) if plan.upstream else 0
+    fingerprint = pipeline_fingerprint(pipeline, upstream_partitions, plan.forwards.get(name, ()))
+    return any(
+        state.topic != pipeline.source or not fingerprint.matches(state.fingerprint)
+        for state in deployed.current(name, name)
+    )
+
+
+def _copies_differ(rekey: Rekey, deployed: Deployed) -> bool:
+    fingerprint = rekey_fingerprint(rekey)
+    return any(
+        not fingerprint.matches(s.fingerprint) for s in deployed.current(f"rekey:{rekey.topic}", reader_of(rekey))
+    )
+
+
+def _rule_changes(rule: AlertRule, pipeline: Pipeline, deployed: Deployed) -> list[str]:
+    fingerprint, rebuild = rule_fingerprint(rule), deployed.deployment.rebuilds.get(pipeline.name)
+    digests = [state.fingerprint for state in deployed.current(f"alert:{rule.name}", pipeline.name)]
+    if rebuild is not None and rule.name in rebuild.rules:
+        if not all(map(fingerprint.matches, [*digests, rebuild.rules[rule.name]])):
+            return [f"alert rule {rule.name!r} has changed"]
+        if rebuild.is_unfinished:
+            return []
+    if not all(map(fingerprint.matches, digests)):
+        return [f"alert rule {rule.name!r} has changed"]
+    if digests or not deployed.current(pipeline.name, pipeline.name) or _is_ahead(rule, pipeline.source, deployed):
+        return []
+    return [f"alert rule {rule.name!r} is new and applies to the past"]
+
+
+def _is_ahead(rule: AlertRule, topic: str, deployed: Deployed) -> bool:
+    newest_ms = deployed.newest_ms(topic)
+    return rule.since is not None and (newest_ms is None or ms_from_datetime(rule.since) > newest_ms)
+
+
+def _retention_overtakes(pipeline: Pipeline, deployed: Deployed) -> Iterator[str]:
+    """Yield a reason if records that an unfinished rebuild still needs have been deleted."""
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
+    if rebuild is None or rebuild.status != "log" or not rebuild.topic:
+        return
+    for part in rebuild.by_topic():
+        yield from _deleted_before_reading(pipeline, part, deployed)
+
+
+def _deleted_before_reading(pipeline: Pipeline, rebuild: Rebuild, deployed: Deployed) -> Iterator[str]:
+    first_copies = (*pipeline.copy_topics, pipeline.source)[0]
+    operator = pipeline.name if rebuild.topic == pipeline.source else f"rekey:{first_copies}"
+    states = deployed.current(operator, pipeline.name)
+    reached = {state.partition: state.next_offset for state in states if state.topic == rebuild.topic}
+    for partition, first in enumerate(deployed.log(rebuild.topic).first_offsets[: len(rebuild.first_offsets)]):
+        # The seed has the offset at which the workers continue after an archive.
+        start = first if rebuild.archive else rebuild.first_offsets[partition]
+        if reached.get(partition, start) < first:
+            yield f"retention has deleted records of {rebuild.topic}[{partition}] before its rebuild had read them"
+            return

@@ -1,0 +1,162 @@
+"""Read what is deployed: the record of rebuilds, checkpoints, logs and tables."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from fluvial.correct.rebuild import ChangeError
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, StoredCheckpoints, checkpoint_topic, read_topic
+from fluvial.stream_apps.rebuilds import seed_name
+from fluvial.transport.admin import GroupProgress, admin_client, partition_counts, topic_ids
+from fluvial.transport.deployment import Deployment, read_deployment
+from fluvial.transport.erased import existing_topics
+from fluvial.transport.messages import write_records
+
+
+@dataclass(frozen=True, slots=True)
+class Log:
+    """A topic: its id, and the first and the end offset of each partition."""
+
+    topic_id: str = ""
+    first_offsets: tuple[int, ...] = ()
+    end_offsets: tuple[int, ...] = ()
+
+
+class StoredOperator(NamedTuple):
+    """The state of an operator in the checkpoint of a partition. ``raised_by`` is that of its rebuild."""
+
+    topic: str
+    partition: int
+    raised_by: int
+    fingerprint: str
+    next_offset: int
+
+
+@dataclass(frozen=True, slots=True)
+class Deployed:
+    """What Kafka has of a deployment.
+
+    Attributes:
+        deployment: the record of rebuilds.
+        logs: the existing topics that pipelines read, by name.
+        manifests: the newest checkpoint of each partition, in the highest generation that workers have used.
+    """
+
+    deployment: Deployment = field(default_factory=Deployment)
+    logs: Mapping[str, Log] = field(default_factory=dict)
+    manifests: Mapping[StateId, Manifest] = field(default_factory=dict)
+
+    @property
+    def is_generation_raised(self) -> bool:
+        """Whether ``worker.generation`` is higher than the one that workers or rebuilds have used."""
+        used = [self.deployment.recorded_generation, *(place.generation for place in self.manifests)]
+        return self.deployment.worker_generation > max(used)
+
+    def log(self, topic: str) -> Log:
+        """Return a topic; one without partitions if it is missing."""
+        return self.logs.get(topic, Log())
+
+    def checkpoints_of(self, topic: str) -> dict[int, Manifest]:
+        """Return the checkpoints of a topic by partition."""
+        return {place.partition: manifest for place, manifest in self.manifests.items() if place.topic == topic}
+
+    def newest_ms(self, topic: str) -> int | None:
+        """Return the greatest event time (epoch ms) that workers have reached in a topic, if any."""
+        times = [manifest.values.get(NEWEST_MS) for manifest in self.checkpoints_of(topic).values()]
+        return max((time for time in times if time is not None), default=None)
+
+    def stored(self, operator: str) -> Iterator[StoredOperator]:
+        """Yield an operator's state in all checkpoints, also one that a rebuild has replaced."""
+        for place, manifest in self.manifests.items():
+            if (component := manifest.values["components"].get(operator)) is not None:
+                raised_by = component.get("generation", place.generation) - place.generation
+                yield StoredOperator(
+                    place.topic, place.partition, raised_by, component["fingerprint"], component["next_offset"]
+                )
+
+    def current(self, operator: str, owner: str) -> list[StoredOperator]:
+        """Return the states of an operator that workers would continue. ``owner`` is its pipeline or rekeyed topic."""
+        return [state for state in self.stored(operator) if state.raised_by == self.deployment.raised_by(owner)]
+
+    def description(self, pipeline: str) -> Mapping[str, str]:
+        """Return the declaration of a pipeline as the workers describe it; those of version 0.1 do not."""
+        manifests = sorted(self.manifests.values(), key=lambda manifest: -manifest.values.get("revision", 0))
+        descriptions = (manifest.values.get("declared", {}).get(pipeline) for manifest in manifests)
+        return next(filter(None, descriptions), {})
+
+
+def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:
+    """Return what Kafka has of the deployment that reads these topics. Blocking.
+
+    Raises:
+        ChangeError: workers use a higher generation than the settings.
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    deployment = read_deployment(settings)
+    complete = {
+        stored.place: newest[0].manifest
+        for stored in _read_checkpoints(settings)
+        if not stored.place.topic.endswith(seed_name("")) and (newest := stored.complete())
+    }
+    checkpointed = max((place.generation for place in complete), default=0)
+    if (highest := max(checkpointed, deployment.recorded_generation)) > settings.worker.generation:
+        raise ChangeError(
+            f"workers have used generation {highest}, but worker.generation is {settings.worker.generation}",
+            hint=f"set worker.generation={highest}",
+        )
+    manifests = {place: manifest for place, manifest in complete.items() if place.generation == checkpointed}
+    # Read after the checkpoints, so that none of them covers more than the log has.
+    return Deployed(deployment, read_logs(settings, topics), manifests)
+
+
+def read_logs(settings: Settings, topics: Iterable[str]) -> dict[str, Log]:
+    """Return those of the topics that exist. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    positions: dict[str, list[Any]] = {}
+    for position in GroupProgress(settings.kafka).positions(settings.worker.group, topics):
+        positions.setdefault(position.topic, []).append(position)
+    ids = topic_ids(admin_client(settings.kafka), list(positions))
+    return {
+        topic: Log(ids.get(topic, ""), tuple(p.begin for p in partitions), tuple(p.end for p in partitions))
+        for topic, partitions in positions.items()
+    }
+
+
+def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:
+    """Delete all checkpoints of some topics, which no worker may be reading. Blocking.
+
+    Raises:
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    if not topics:
+        return
+    name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    count = partition_counts(settings.kafka, {name})[name]
+    tombstones: dict[int, dict[str, bytes | None]] = {}
+    for stored in _read_checkpoints(settings):
+        if stored.place.topic in topics:
+            tombstones.setdefault(stored.place.partition % count, {}).update(
+                {key.decode(): None for key in stored.keys}
+            )
+    for partition, values in tombstones.items():
+        write_records(settings.kafka, name, values, partition)
+
+
+def _read_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
+    """Return the checkpoints of all topics, also of those that are no longer declared."""
+    name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    if name not in existing_topics(settings.kafka):
+        return []
+    partitions = range(partition_counts(settings.kafka, {name})[name])
+    checkpoints: dict[StateId, StoredCheckpoints] = {}
+    for record in read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))):
+        match record.key.decode(errors="replace").split("|"):
+            case [topic, partition, generation, writer, part] if partition.isdecimal() and generation.isdecimal():
+                place = StateId(topic, int(partition), int(generation))
+                checkpoints.setdefault(place, StoredCheckpoints(place)).take(writer, part, record)
+    return list(checkpoints.values())

@@ -1,0 +1,115 @@
+"""Record a raised ``worker.generation`` as a rebuild of all pipelines, so that old windows keep their rows."""
+
+import logging
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+from fluvial.avro.registry import Registry
+from fluvial.cassandra import connected
+from fluvial.correct.rebuild import ChangeError
+from fluvial.correct.rebuild.deployed import Deployed, read_deployed
+from fluvial.correct.rebuild.rebuilds import RebuildPlanner
+from fluvial.correct.rebuild.replays import replays_to_repeat
+from fluvial.correct.rebuild.stored_rows import StoredRows
+from fluvial.declare.pipelines import Rekey
+from fluvial.errors import FluvialError
+from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.transport.deployment import (
+    Deployment,
+    Rebuild,
+    deployment_topic,
+    read_deployment,
+    store_deployment,
+)
+from fluvial.transport.erased import existing_topics
+
+log = logging.getLogger(__name__)
+
+
+def record_raised_generation(
+    settings: Settings, catalog: Catalog, registry: Registry, deployment: Deployment
+) -> Deployment:
+    """Return the record for a worker whose generation is above the recorded one. The first such worker writes it. Blocking.
+
+    Raises:
+        ChangeError: computing the rows again would undo replays, which only `fluvial apply` repeats.
+        FluvialError: Kafka does not answer, or does not accept the record.
+    """
+    try:
+        deployed = read_deployed(settings, catalog.plans(settings.worker.pipelines))
+    except ChangeError:
+        return deployment  # other workers have a higher generation, whose rows win
+    rebuilds = dict(deployment.rebuilds)
+    if deployed.is_generation_raised:
+        # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
+        rebuilds = {
+            name: replace(r, status="removed", topic="", archive="", is_held=False) for name, r in rebuilds.items()
+        }
+        with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
+            rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
+    has_topic = settings.kafka.topic(deployment_topic(settings.worker.group)) in existing_topics(settings.kafka)
+    if not has_topic and not any(rebuild.horizon for rebuild in rebuilds.values()):
+        return deployment
+    if read_deployment(settings) == deployment:  # unless another worker was quicker
+        store_deployment(
+            settings, replace(deployment, rebuilds=rebuilds, recorded_generation=deployment.worker_generation)
+        )
+    return read_deployment(settings)
+
+
+def _plan_reprocessing(
+    settings: Settings, catalog: Catalog, registry: Registry, deployed: Deployed
+) -> dict[str, Rebuild]:
+    try:
+        with connected(settings.cassandra, "read") as session:
+            rows = StoredRows(session, settings.cassandra.keyspace)
+            _refuse_to_undo_replays(settings, catalog, rows, deployed)
+            rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, rows), deployed)
+    except ChangeError:
+        raise
+    except FluvialError as e:  # workers start without Cassandra too
+        log.warning("replays may be undone, and only broker timestamps tell which windows lack events: %s", e.message)
+        rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, None), deployed)
+    for name, rebuild in rebuilds.items():
+        if rebuild.horizon is not None:
+            boundary = iso_from_ms(rebuild.horizon.complete_from)
+            log.warning("%s keeps its rows of windows before %s: some of their events are gone", name, boundary)
+    if deployed.manifests:
+        log.warning(
+            "worker.generation is raised: all pipelines are computed again, and their rows lack events until the workers "
+            "have caught up and have repaired them. `fluvial apply` then deletes the rows that no longer follow. Run before "
+            "the workers, it also lets the tables keep their rows until the new ones are complete"
+        )
+    return rebuilds
+
+
+def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: StoredRows, deployed: Deployed) -> None:
+    pipelines = catalog.select(settings.worker.pipelines) if deployed.manifests else ()
+    if names := [p.name for p in pipelines if replays_to_repeat(p, rows.replays(p.name), None)]:
+        generation = settings.worker.generation
+        raise ChangeError(
+            f"generation {generation} would undo replays of {', '.join(names)}: its rows would lack the events of these",
+            hint=f"run `fluvial apply` with worker.generation={generation}: it computes the rows and repeats the replays",
+        )
+
+
+def _plan_all(planner: RebuildPlanner, deployed: Deployed) -> dict[str, Rebuild]:
+    rebuilds = {}
+    for name, step in planner.steps.items():
+        raised_by = deployed.deployment.raised_by(name)
+        if isinstance(step.declared, Rekey):
+            # Its topic keeps the earlier copies, which its readers read again.
+            rebuilds[name] = Rebuild(
+                digest_of(step.declared), raised_by, "done", horizon=deployed.deployment.horizon(name)
+            )
+            continue
+        rebuild = planner.plan(step, raised_by)
+        topic = planner.event_topic(step)
+        stored_ids = {manifest.values.get("topic_id") for manifest in deployed.checkpoints_of(topic).values()}
+        if stored_ids != {deployed.log(topic).topic_id}:  # the rows may be of another log
+            rebuild = replace(rebuild, keeps_below=deployed.deployment.generation(name))
+        rebuilds[name] = rebuild if deployed.manifests else replace(rebuild, status="done")
+    return rebuilds

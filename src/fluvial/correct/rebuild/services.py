@@ -1,0 +1,121 @@
+"""What workers and sinks do about changes: leave outdated pipelines out, and notice when they have to start again."""
+
+import asyncio
+import logging
+
+from confluent_kafka import KafkaException, TopicCollection
+
+from fluvial.correct.rebuild import ChangeError
+from fluvial.correct.rebuild.steps import plan_steps, with_dependents
+from fluvial.declare.pipelines import Pipeline, Rekey
+from fluvial.errors import FluvialError
+from fluvial.plan.descriptions import declaration_digest
+from fluvial.plan.fingerprints import digest_of, rule_fingerprint
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.transport.admin import admin_client
+from fluvial.transport.deployment import (
+    APPLY_HINT,
+    Deployment,
+    Rebuild,
+    deployment_topic,
+    read_deployment,
+)
+from fluvial.transport.reading import LogReader
+
+# The broker answers a fetch as soon as there is a record, or else after this time.
+FETCH_SECONDS = 10.0
+RETRY_SECONDS = 2.0
+ANSWER_SECONDS = 5.0
+
+log = logging.getLogger(__name__)
+
+
+def left_out(settings: Settings, catalog: Catalog, deployment: Deployment) -> dict[str, str]:
+    """Return the configured pipelines that a service must not run now, each with the reason.
+
+    Raises:
+        ChangeError: a declaration is neither the deployed one nor an earlier one.
+    """
+    if deployment.worker_generation > deployment.recorded_generation or not deployment.rebuilds:
+        return {}  # everything is computed anew, or checkpoints decide
+    steps = plan_steps(catalog.select(settings.worker.pipelines))
+    reasons = {
+        name: [reason]
+        for name, step in steps.items()
+        if name in deployment.rebuilds
+        and (reason := _mismatch(name, step.declared, catalog, deployment.rebuilds[name]))
+    }
+    extended = with_dependents(steps, reasons)
+    return {name: reasons[0] for name, reasons in extended.items() if isinstance(steps[name].declared, Pipeline)}
+
+
+def require_deployed(settings: Settings, catalog: Catalog, deployment: Deployment) -> None:
+    """Check that a service can run all configured pipelines.
+
+    Raises:
+        ChangeError: it cannot.
+    """
+    for name, reason in left_out(settings, catalog, deployment).items():
+        raise ChangeError(f"cannot run {name}: {reason}", hint=f"use the current declarations, or {APPLY_HINT}")
+
+
+def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployment) -> Settings | None:
+    """Return settings without the pipelines that are `left_out`, and warn about each; None if none remains.
+
+    Raises:
+        ChangeError: see `left_out`.
+    """
+    reasons = left_out(settings, catalog, deployment)
+    for name, reason in reasons.items():
+        log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
+    if not reasons:
+        return settings
+    names = [pipeline.name for pipeline in catalog.select(settings.worker.pipelines) if pipeline.name not in reasons]
+    worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
+    return settings.model_copy(update={"worker": worker}) if names else None
+
+
+async def wait_for_revision(settings: Settings, revision: int) -> str:
+    """Return the reason for a restart, as soon as the record of the deployment has another revision."""
+    admin = admin_client(settings.kafka, {"log_level": 2})
+    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
+    while True:
+        try:
+            # A reader would create a missing topic. Not in a thread, which would delay a stop.
+            description = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_SECONDS)[topic]
+            await asyncio.shield(asyncio.wrap_future(description))
+            await _follow_revisions(settings, topic, revision)
+        except (KafkaException, FluvialError) as e:
+            log.debug("cannot read the record of the deployment: %s", e)
+            await asyncio.sleep(RETRY_SECONDS)
+        else:
+            return "the deployment has changed"
+
+
+async def _follow_revisions(settings: Settings, topic: str, revision: int) -> None:
+    place = topic, 0
+    async with LogReader(settings.kafka, [topic], wait_ms=int(1000 * FETCH_SECONDS)) as reader:
+        first, end = (await reader.bounds([place]))[place]
+        reader.start({place: max(first, end - 1)})  # the newest record may have arrived since the service read it
+        while True:
+            has_news = bool(await reader.fetch(FETCH_SECONDS))
+            if has_news and (await asyncio.to_thread(read_deployment, settings)).revision != revision:
+                return
+
+
+def _mismatch(name: str, declared: Pipeline | Rekey, catalog: Catalog, rebuild: Rebuild) -> str:
+    if rebuild.status == "removed":
+        return "it was removed from the deployment"
+    if rebuild.status in ("paused", "archive"):
+        return "`fluvial apply` is preparing its rebuild"
+    rules = {rule.name: rule_fingerprint(rule).digest for rule in catalog.alerts if rule.pipeline == name}
+    digest = declaration_digest(declared) if isinstance(declared, Pipeline) else digest_of(declared)
+    differing = {own for rule, own in rules.items() if rebuild.rules.get(rule, own) != own} | {digest} - {
+        rebuild.digest
+    }
+    if not differing and (rebuild.rules.keys() <= rules.keys() or not rebuild.is_unfinished):
+        return ""
+    if rebuild.is_unfinished or differing <= set(rebuild.earlier_digests):
+        return "another declaration of it is deployed"
+    raise ChangeError(f"{name} has changed since the last `fluvial apply`", hint=APPLY_HINT)

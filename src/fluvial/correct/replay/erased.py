@@ -1,0 +1,23 @@
+"""The erased records that a recomputation ignores."""
+
+from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.graph import Catalog
+from fluvial.producers.event_topics import record_key_field
+from fluvial.settings import Settings
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.erased import ErasedOffsets, read_erased
+
+
+def erased_for(settings: Settings, catalog: Catalog, pipeline: Pipeline) -> ErasedOffsets:
+    """Return the records to ignore. Totals of many ids keep erased events until their generation is raised. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    is_by_id = record_key_field(catalog, pipeline.source) in pipeline.key
+    erased = read_erased(settings.kafka, [pipeline.source])
+    if is_by_id or not erased:
+        return erased
+    return read_erased(
+        settings.kafka, [pipeline.source], below_generation=read_deployment(settings).generation(pipeline.name)
+    )

@@ -1,0 +1,36 @@
+"""The lookups of a replay, which joins every event with all versions that exist (R103)."""
+
+import asyncio
+
+from fluvial.avro.schema import SchemaSource
+from fluvial.correct.replay.plan import ReplayPlan
+from fluvial.lookups.loading import load_lookups
+from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.operators.lookup.enrichment import LookupJoin, mark_record
+from fluvial.transport.publisher import Publisher
+
+
+async def load_join(kafka: KafkaSettings, schemas: SchemaSource, plan: ReplayPlan) -> LookupJoin:
+    """Return the join of a replay. Call it after the ends of its partitions are fixed: it must know what their marks name.
+
+    Raises:
+        ProvisioningError, TransportError: a topic is missing, or a server does not answer.
+    """
+    lookups = await asyncio.to_thread(load_lookups, kafka, schemas, [plan.pipeline])
+    return lookups.newest_join(plan.pipeline)
+
+
+async def mark_positions(kafka: KafkaSettings, plan: ReplayPlan, join: LookupJoin) -> None:
+    """Mark the positions of a replay, so that workers know which keys its rows have when further versions change them.
+
+    Raises:
+        PublishError: Kafka does not acknowledge the marks.
+    """
+    marks = [
+        mark_record(plan.topic, partition, table, position)
+        for table, position in zip(join.tables, join.positions, strict=True)
+        for partition in plan.stretches
+    ]
+    if marks:
+        async with Publisher(kafka) as publisher:
+            await (await publisher.publish_records(plan.topic.topic, marks))

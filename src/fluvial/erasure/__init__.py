@@ -1,9 +1,0 @@
-"""Erasing everything that is stored under one id, such as an author or a sensor: `fluvial erase`.
-
-Rows of tables are deleted (`tables`) and archives are rewritten. Kafka cannot delete single records, so those with the id
-(`topics`) are added to the list in `fluvial.transport.erased`, and reported with the date of their deletion (`remaining`).
-"""
-
-from fluvial.erasure.run import Erasure, ErasureError, Found
-
-__all__ = ["Erasure", "ErasureError", "Found"]

@@ -1,0 +1,75 @@
+"""Plan a join against the schemas of its topics: the fields of joined events, and those of the copies of both sides."""
+
+from typing import Any
+
+from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join, JoinSide, PlannedJoin
+from fluvial.declare.pipelines import Pipeline
+from fluvial.errors import SchemaError
+from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, optional_field, origin_fields
+
+
+def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[str, Any]:
+    """Return the fields of joined events, as a pipeline reads them.
+
+    Raises:
+        SchemaError: the ``on`` fields are missing or cannot be compared, or two fields would have the same name.
+    """
+    for left_name, right_name in join.on:
+        kinds = [field_kind(field_type(*side, join.name)) for side in ((left, left_name), (right, right_name))]
+        if kinds not in (["text", "text"], ["integer", "integer"]):
+            raise SchemaError(
+                f"{join.name}: cannot compare {left_name} of {left['name']} with {right_name} of {right['name']}",
+                hint="both must be strings, or both integers",
+            )
+    added = [{"name": MATCHED, "type": "boolean"}, {"name": MATCHES, "type": "long"}]
+    added += [optional_field(RIGHT_PREFIX + name, field_type(right, name, join.name)) for name in _copyable(right)]
+    own = _copyable(left)
+    if clashes := [field["name"] for field in added if field["name"] in own]:
+        raise SchemaError(
+            f"{join.name}: {left['name']} has a field {clashes[0]}, which the join adds itself",
+            hint="rename the field in the schema, with the old name as its alias",
+        )
+    fields = [optional_field(name, field_type(left, name, join.name)) for name in own]
+    return {"type": "record", "name": f"{left['name']} joined with {right['name']}", "fields": [*fields, *added]}
+
+
+def plan_join(
+    join: Join, topics: tuple[str, str], selection: Pipeline, left: RecordSchema, right: RecordSchema
+) -> PlannedJoin:
+    """Return the join for the pipeline that reads it. ``topics`` are the full names of both sides."""
+    # Which fields a function reads is only known when it runs. It cannot read lists.
+    has_functions = selection.where is not None or bool(selection.computed or selection.filters)
+
+    def plan_side(side: int, event_time: str, schema: RecordSchema, prefix: str) -> JoinSide:
+        on = tuple(pair[side] for pair in join.on)
+        others = [name for name in _copyable(schema) if name not in (*on, event_time)]
+        scalars = [name for name in others if field_kind(field_type(schema, name, join.name)) != "list"]
+        read = {*selection.fields, selection.explode, *(prefix + name for name in scalars if has_functions)}
+        read |= {lookup.event_field for lookup in selection.join}
+        return JoinSide(topics[side], event_time, on, tuple(name for name in others if prefix + name in read))
+
+    return PlannedJoin(
+        left=plan_side(0, join.left.event_time, left, ""),
+        right=plan_side(1, join.right.event_time, right, RIGHT_PREFIX),
+        within_ms=join.within,
+        before_ms=join.before,
+        lateness_ms=selection.lateness_ms,
+        identity_scope=join.right.identity_scope if join.right.identity else (),
+        identity=join.right.identity_choices,
+        identity_has_time=join.right.identity_has_time,
+    )
+
+
+def copies_schema(join: PlannedJoin, joined: RecordSchema, pipeline: str) -> dict[str, Any]:
+    """Return the schema of the topic to which both sides are copied. ``joined`` is the `joined_schema`."""
+    names = dict.fromkeys((*join.left_names, *join.right_names.values()))
+    fields = [optional_field(name, field_type(joined, name, pipeline)) for name in names]
+    fields += [*origin_fields(), {"name": "upstream_generation", "type": "int"}]
+    fields.append(optional_field(UPSTREAM_IDENTITY_HASH, "long"))
+    return {"type": "record", "name": pipeline, "namespace": "fluvial.join", "fields": fields}
+
+
+def _copyable(schema: RecordSchema) -> list[str]:
+    """Return the fields that pipelines can read: no maps and no nested records."""
+    names = [field["name"] for field in schema["fields"]]
+    return [name for name in names if field_kind(field_type(schema, name, schema["name"])) != "other"]

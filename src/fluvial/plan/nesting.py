@@ -1,0 +1,77 @@
+"""Checks that a rollup's windows can be computed from those of its source. A row cannot be divided between two."""
+
+import math
+
+import numpy as np
+
+from fluvial.aggregates import Mean, TimeWeightedMean
+from fluvial.columnar.records import I64
+from fluvial.declare.durations import DAY_MS, HOUR_MS
+from fluvial.declare.pipelines import Pipeline
+from fluvial.declare.windows import AlignedWindow, Calendar, Tumbling
+from fluvial.errors import PipelineError
+from fluvial.parsing.timestamps import iso_from_ms
+
+# The years 2000 to 2099 decide. Earlier, most zones had offsets into which not even minutes fit.
+_FROM_MS, _UNTIL_MS = 946_684_800_000, 4_102_444_800_000
+# More than the days of these years. Shorter windows have a fixed length, so the first ones stand for all.
+_MOST_STARTS = 50_000
+
+
+def check_nesting(rollup: Pipeline, source: Pipeline) -> None:
+    """Check that every row of a source lies completely inside or outside each window of a rollup.
+
+    Sessions are exempt: as a source they count by their start, and as a rollup they have no edges.
+
+    Raises:
+        PipelineError: it does not. The hint names a window that fits.
+    """
+    inner, outer = source.window, rollup.window
+    if not isinstance(inner, AlignedWindow):
+        return
+    starts = _starts(outer if isinstance(outer, AlignedWindow) else inner)
+    divided = starts[inner.last_start(starts) != starts]
+    if inner.windows_per_instant > 1:
+        problem = "overlap, so events would count several times"
+    elif len(divided):
+        problem = (
+            f"do not nest in its own ({outer.describe()}): one of them spans the edge at {iso_from_ms(int(divided[0]))}"
+        )
+    else:
+        return
+    if isinstance(outer, Calendar) and inner.step_ms > 12 * HOUR_MS:
+        fitting = f'Calendar("day", "{outer.zone}")'
+    else:
+        fitting = _tumbling_that_fits(inner, starts).declaration()
+    raise PipelineError(
+        f"pipeline {rollup.name}: the windows of {source.name} ({inner.describe()}) {problem}",
+        hint=f"read a pipeline with window={fitting}, or the events themselves",
+    )
+
+
+def check_weights(rollup: Pipeline, source: Pipeline) -> None:
+    """Check that a rollup does not average time-weighted means over time. Across the keys of one window, it may.
+
+    Raises:
+        PipelineError: it does. Windows without a reading have no row, so their time would be left out.
+    """
+    if rollup.window == source.window:
+        return
+    for name, aggregate in rollup.named_aggregates.items():
+        if isinstance(aggregate, Mean) and isinstance(source.named_aggregates.get(aggregate.field), TimeWeightedMean):
+            raise PipelineError(
+                f"pipeline {rollup.name}: {name} is a mean of the time-weighted means of {source.name}, which would leave "
+                "out the windows in which a value held without a new reading",
+                hint="compute TimeWeightedMean from the events, in a pipeline with this window",
+            )
+
+
+def _starts(window: AlignedWindow) -> I64:
+    count = min(_MOST_STARTS, (_UNTIL_MS - _FROM_MS) // window.step_ms + 2)
+    return window.next_start(_FROM_MS + window.step_ms * np.arange(count))
+
+
+def _tumbling_that_fits(inner: AlignedWindow, starts: I64) -> Tumbling:
+    """Return the longest windows that divide the present ones, and have an edge at each of the starts."""
+    size_ms = math.gcd(DAY_MS if isinstance(inner, Calendar) else inner.step_ms, int(np.gcd.reduce(np.diff(starts))))
+    return Tumbling(size_ms, offset=int(starts[0]))

@@ -1,0 +1,1 @@
+"""Checks of stored results against the log. They change no result."""

@@ -1,0 +1,113 @@
+"""Look up a sample of the rows that sinks have committed: the oldest and the newest ones in a partition of a result topic."""
+
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from cassandra.metadata import protect_name
+
+from fluvial.avro.decoder import Decoder
+from fluvial.cassandra import prepare_cached
+from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns
+from fluvial.declare.durations import DAY_MS, HOUR_MS
+from fluvial.declare.pipelines import Pipeline
+from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.settings import Settings
+from fluvial.transport.deletions import is_deletion
+from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
+from fluvial.transport.messages import RangeReader
+
+SAMPLE_RECORDS = 8
+# How far after missing rows their deletions are searched for.
+SEARCHED_RECORDS = 20_000
+
+
+@dataclass(frozen=True, slots=True)
+class _Row:
+    """A row of a result topic: the values of its primary key, and its generation and source offset."""
+
+    primary_key: tuple[Any, ...]
+    version: tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class RowSampler:
+    """Compares a pipeline's table with its result topic. Rows before ``generation`` are ignored: rebuilds delete some."""
+
+    settings: Settings
+    session: Any
+    reader: RangeReader
+    decoder: Decoder
+    pipeline: Pipeline
+    generation: int
+
+    def missing_share(self, partition: int, first: int, committed: int) -> float | None:
+        """Return the share of missing or outdated rows in a sample of a partition's offsets before ``committed``. Blocking.
+
+        Return None if no row there can tell. The greater share of two samples counts: the oldest rows show that a table was
+        emptied, even if all open windows have been written again since; the newest ones that it was restored from a backup.
+        """
+        begins = {first, max(first, committed - SAMPLE_RECORDS)} if first < committed else set()
+        shares = [self._sample(partition, begin, min(begin + SAMPLE_RECORDS, committed)) for begin in sorted(begins)]
+        return max((share for share in shares if share is not None), default=None)
+
+    def _sample(self, partition: int, begin: int, end: int) -> float | None:
+        topic = self.pipeline.result_topic
+        records = self.reader.read(topic, partition, begin, end)
+        share = self._look_up(self._expected_rows(records, self.decoder.decode(records)))
+        if not share:
+            return share
+        # Rare, and slower: they may have been deleted on purpose.
+        erased_offsets, erased_windows = read_erased_rows(self.settings.kafka, [topic])
+        records = without_erased(records, erased_offsets)
+        events = self.decoder.decode(records)
+        is_present = events.ok & ~erased_rows(events, erased_windows.get(topic, ()))
+        deleted = self._deleted_keys(self.reader.read(topic, partition, begin, end + SEARCHED_RECORDS))
+        rows = self._expected_rows(records, EventColumns(events.columns, is_present, ()))
+        return self._look_up([row for row in rows if row.primary_key not in deleted])
+
+    def _expected_rows(self, records: RecordColumns, events: EventColumns) -> list[_Row]:
+        is_expected = events.ok & ~is_deletion(records) & (events.longs("generation").values >= self.generation)
+        if days := self.pipeline.table.retention_days:
+            is_expected &= events.longs("window_end").values + days * DAY_MS > time.time() * 1000 + HOUR_MS
+        # A later row of an open window would hide the loss of its early ones.
+        is_final = is_expected & (events.longs("final").values != 0)
+        rows = self._rows(events, np.flatnonzero(is_final if is_final.any() else is_expected))
+        return list({row.primary_key: row for row in rows}.values())
+
+    def _deleted_keys(self, records: RecordColumns) -> set[tuple[Any, ...]]:
+        events = self.decoder.decode(records)
+        return {row.primary_key for row in self._rows(events, np.flatnonzero(events.ok & is_deletion(records)))}
+
+    def _rows(self, events: EventColumns, places: I64) -> list[_Row]:
+        starts, generations, offsets = (
+            events.longs(name).values[places].tolist() for name in ("window_start", "generation", "source_offset")
+        )
+        days = [datetime_from_ms(start).date() for start in starts]
+        values: dict[str, Sequence[Any]] = {"window_start": starts}
+        if bucket := self.pipeline.table.bucket:
+            values[bucket] = days if bucket == "day" else [day.replace(day=1) for day in days]
+        for name in self.pipeline.key:
+            convert = int if isinstance(events.columns[name], Longs) else bytes.decode
+            values[name] = [convert(text) for text in id_texts(events.columns[name], places)]
+        keys = zip(*(values[name] for name in self._key_columns), strict=True)
+        return [_Row(key, version) for key, version in zip(keys, zip(generations, offsets, strict=True), strict=True)]
+
+    @property
+    def _key_columns(self) -> tuple[str, ...]:
+        return (*self.pipeline.table.partition_columns, *self.pipeline.table.clustering_columns())
+
+    def _look_up(self, rows: Sequence[_Row]) -> float | None:
+        """Return the share of the rows that are missing or outdated; None if there are none."""
+        table = f"{protect_name(self.settings.cassandra.keyspace)}.{protect_name(self.pipeline.table.name)}"
+        where = " AND ".join(f"{protect_name(name)} = ?" for name in self._key_columns)
+        statement = prepare_cached(self.session, f"SELECT generation, source_offset FROM {table} WHERE {where}")  # noqa: S608
+        answers = [self.session.execute_async(statement, row.primary_key) for row in rows]
+        stored = [answer.result().one() for answer in answers]
+        missing = sum(
+            one is None or (one.generation or 0, one.source_offset or 0) < row.version
+            for row, one in zip(rows, stored, strict=True)
+        )
+        return missing / len(rows) if rows else None

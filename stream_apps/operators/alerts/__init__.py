@@ -1,0 +1,1 @@
+"""Evaluates alert rules over the final rows of a pipeline."""

@@ -1,0 +1,1 @@
+"""Copies events or rows to a topic with another record key."""

@@ -1,0 +1,1 @@
+"""Adds the fields of lookup tables to events."""

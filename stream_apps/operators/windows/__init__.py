@@ -1,0 +1,1 @@
+"""Aggregates the events of a pipeline in windows of event time."""

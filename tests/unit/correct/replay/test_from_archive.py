@@ -1,0 +1,137 @@
+"""A replay from archive files produces the same rows as one from the topic, bit for bit."""
+
+import random
+import shutil
+from collections.abc import AsyncIterator, Mapping
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from fluvial.archive.reader import archived_bounds, archived_files, read_archive
+from fluvial.archive.writer import PartitionWriter
+from fluvial.avro.decoder import Decoder
+from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
+from fluvial.columnar.records import RecordColumns
+from fluvial.correct.replay.plan import ReplayPlan, ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
+from fluvial.correct.replay.recompute import Lateness, overlapping_windows
+from fluvial.correct.replay.run import PartitionReader, RangeReader, ReadBatches, new_replay_state
+from fluvial.correct.replay.sources import ArchivedBatch, ArchiveSource, LogExtent
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.transport.record_batches import all_headers, parse, readable, walk
+from support.engine import rows_of
+from support.record_batches import Rec, build
+
+TOPIC, NOON, MINUTE = "iot.readings", 1_709_294_400_000, 60_000
+READING = load_schema("fluvial.iot.SensorReading")
+SETTINGS, CATALOG = Settings(), Catalog([DECLARATION])
+ARCHIVES = Path(__file__).parents[3] / "data" / "archives"
+
+
+def log(rng: random.Random, partition: int) -> list[RecordColumns]:
+    """Return three hours of events in batches: out of order, with duplicates, ticks and bad records."""
+    writer, parts, at = DatumWriter(READING, 7), [], 0
+    while len(parts) < 12:
+        records = []
+        for i in range(50):
+            now = NOON + (len(parts) * 50 + i) * 20_000
+            key = b"s%d" % (3 * partition + i % 3)
+            late = rng.choice([0, 0, 0, 2 * MINUTE, 20 * MINUTE])
+            reading = {
+                "sensor_id": key.decode(), "metric": "m", "site": "", "event_time": now - late, "value": rng.random(),
+                "unit": None, "sequence": i // 2,
+            }  # fmt: skip
+            value = rng.choice([writer.write(reading)] * 30 + [b"bad", None])
+            headers = (("other", b"x"), ("fluvial-tick", str(now).encode())) if value is None else ()
+            records.append(Rec(i, now, None if value is None else key, value, headers))
+        gap = rng.choice([0, 3])
+        raw = build(records, base_offset=at, last_offset_delta=49 + gap, codec=rng.choice([0, 1]))
+        headers_of = walk(raw)
+        parts.append(
+            parse(TOPIC, partition, at, raw, headers_of, np.flatnonzero(readable(headers_of, [])), at + 50 + gap)
+        )
+        at += 50 + gap
+    return parts
+
+
+async def rows(plan: ReplayPlan, read: ReadBatches) -> list[dict[str, Any]]:
+    decoder = Decoder(READING, StaticSchemas({7: READING}))
+    partitions = frozenset(plan.stretches)
+    readers = {p: PartitionReader(plan, decoder, SETTINGS.worker, 0) for p in partitions}
+    folding = new_replay_state(plan, partitions, 0)
+    await RangeReader(plan, readers, folding.parts, workers=2, rate=0, report=lambda _: None).read(read)
+    return [row for _, made in sorted(folding.made.items()) for row in rows_of(made.columns(1))]
+
+
+def archive(place: Path, partition: int, parts: list[RecordColumns]) -> None:
+    """Archive all records that the archive lacks."""
+    writer = PartitionWriter(place, TOPIC, partition, file_bytes=20_000)
+    if writer.next_offset is None:
+        writer.begin(0)
+    for records in parts:
+        if records.next_offset > (writer.next_offset or 0):
+            writer.write(records, np.zeros(len(records), np.bool_))
+    writer.finish_file()
+
+
+async def compare(
+    place: Path, logs: dict[int, list[RecordColumns]], name: str, lateness: Lateness = "unlimited"
+) -> ReplayPlan:
+    """Check that a replay from the archive produces the rows of one from the topic. Return its plan."""
+
+    async def from_log(stretches: Mapping[int, tuple[int, int]]) -> AsyncIterator[ArchivedBatch]:
+        for p, (start, end) in stretches.items():
+            first = 0
+            for records in logs[p]:
+                if records.next_offset > start and first < end:
+                    yield ArchivedBatch(p, first, records.next_offset, records)
+                first = records.next_offset
+
+    request = ReplayRequest(name, NOON + 130 * MINUTE, NOON + 160 * MINUTE, lateness)
+    pipeline, topic = pipeline_and_topic(SETTINGS, CATALOG, name)
+    whole = LogExtent({p: (0, parts[-1].next_offset) for p, parts in logs.items()}, dict.fromkeys(logs, (0, NOON)))
+    wanted = await rows(plan_replay(SETTINGS, request, pipeline, topic, whole), from_log)
+    source = ArchiveSource(place, TOPIC)
+    span = overlapping_windows(pipeline, request.begin, request.end)
+    found = await source.extent(earliest_timestamp(SETTINGS, topic, pipeline, span))
+    plan = plan_replay(SETTINGS, request, pipeline, topic, found)
+    made = await rows(plan, source.read)
+    assert len(made) >= 6
+    assert made == wanted
+    return plan
+
+
+@pytest.mark.parametrize("name", ["sensor_minute", "sensor_hour"])
+@pytest.mark.parametrize("lateness", ["unlimited", "declared"])
+async def test_replay_from_archive_equals_replay_from_topic(tmp_path: Path, name: str, lateness: Lateness) -> None:
+    rng = random.Random(f"{name} {lateness}")
+    logs = {p: log(rng, p) for p in range(2)}
+    for p, parts in logs.items():
+        archive(tmp_path, p, parts)
+    plan = await compare(tmp_path, logs, name, lateness)
+    assert (lateness == "declared") == all(start == 0 for start, _ in plan.stretches.values())
+
+
+@pytest.mark.parametrize("released", sorted(ARCHIVES.iterdir()), ids=lambda p: p.name)
+async def test_archive_of_a_released_version_is_continued_and_replayed(tmp_path: Path, released: Path) -> None:
+    """It has the first half of these logs."""
+    logs = {p: log(random.Random(f"released {p}"), p) for p in range(2)}
+    place = tmp_path / "archive"
+    shutil.copytree(released, place)
+    before = {f.location for p in logs for f in archived_files(place, TOPIC, p)}
+    for p, parts in logs.items():
+        assert archived_bounds(place, TOPIC, p) == (0, parts[5].next_offset)
+        archive(place, p, parts)
+    assert before < {f.location for p in logs for f in archived_files(place, TOPIC, p)}
+    for p, parts in logs.items():
+        archived = list(read_archive(place, TOPIC, p))
+        for values in (lambda r: r.offset.tolist(), lambda r: r.timestamp.tolist(), cells):
+            assert [v for r in archived for v in values(r)] == [v for r in parts for v in values(r)]
+    await compare(place, logs, "sensor_minute")
+
+
+def cells(r: RecordColumns) -> list[tuple[object, ...]]:
+    return [(r.key.bytes_at(i), r.value.bytes_at(i), all_headers(r, i)) for i in range(len(r))]
