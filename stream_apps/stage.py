@@ -23,11 +23,11 @@ from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, StageOutput
 from fluvial.stream_apps.operators.windows.operator import RepeatingWindowOperator, WindowOperator
+from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
 from fluvial.stream_apps.operators.windows.silent_keys import closing_ticks, is_closed_by_ticks, overtaken_ticks
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of
 from fluvial.stream_apps.repair.ranges import ENDLESS
-from fluvial.stream_apps.repair.state import RepairState
 from fluvial.stream_apps.validation import Rejection, take_batch, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, Deployment
@@ -121,7 +121,7 @@ class PartitionStage:
             self.branches.append(self._new_branch(side, []))
         # By pipeline name.
         self.aggregations: dict[str, Aggregation] = {}
-        self._window_repairs: dict[str, RepairState] = {}
+        self._window_repairs: dict[str, WindowRepairs] = {}
         for pipeline in plan.pipelines:
             windows = self._new_windows(WindowOperator, pipeline)
             self.aggregations[pipeline.name] = windows.aggregation
@@ -136,7 +136,7 @@ class PartitionStage:
                 for rule in plan.alerts.get(pipeline.name, ())
             ]
             self.branches.append(self._new_branch(windows, followers))
-        self.repairs: dict[str, RepairState | JoinRepairs] = dict(self._window_repairs)
+        self.repairs: dict[str, WindowRepairs | JoinRepairs] = dict(self._window_repairs)
         self.join = None if plan.join is None else self._add_join(plan.join)
 
     @property
@@ -319,7 +319,7 @@ class PartitionStage:
         records = ticks + aggregated + duplicates + late + dead-lettered + filtered (which is left out while it is 0).
         It counts everything before ``covered``, which is smaller while a new pipeline catches up. ``skipped`` are
         offsets that were deleted from the log before they were read; they are not among the records. For the counts of
-        repairs, see `RepairState.counts`. ``holds_rows`` is 1 while a backlog holds early rows back. A join counts the events
+        repairs, see `WindowRepairs.counts`. ``holds_rows`` is 1 while a backlog holds early rows back. A join counts the events
         that are in time as aggregated. ``unmatched`` are the filtered events that a lookup has left without a key.
         """
         ledger = {}

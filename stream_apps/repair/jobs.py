@@ -2,8 +2,9 @@
 
 from fluvial.stream_apps.operators.join.pending import JoinJob
 from fluvial.stream_apps.operators.join.recompute import JoinRecomputation
-from fluvial.stream_apps.repair.recompute import Recomputation, Surroundings
-from fluvial.stream_apps.repair.state import Job
+from fluvial.stream_apps.operators.windows.repair.recompute import Recomputation
+from fluvial.stream_apps.operators.windows.repair.state import Job
+from fluvial.stream_apps.repair.slices import Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 
 AnyJob = Job | JoinJob

@@ -13,11 +13,10 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics import failpoints
 from fluvial.errors import FluvialError, PublishError
 from fluvial.parsing.timestamps import readable_utc
+from fluvial.stream_apps.operators.windows.repair.state import Settlement
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.jobs import AnyJob, start_recomputation
-from fluvial.stream_apps.repair.recompute import Surroundings
-from fluvial.stream_apps.repair.slices import Offsets, Read
-from fluvial.stream_apps.repair.state import Settlement
+from fluvial.stream_apps.repair.slices import Offsets, Read, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 
 log = logging.getLogger(__name__)

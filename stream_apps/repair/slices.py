@@ -4,7 +4,7 @@ Nothing here does I/O. Generators yield requests, which the service or `fluvial.
 """
 
 from collections.abc import Callable, Generator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import numpy as np
 
@@ -21,6 +21,35 @@ from fluvial.transport.erased import select_records
 BRIDGED_OFFSETS = 4_096
 
 Offsets = tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class StartRange:
+    """The windows that start at or after ``begin`` and before ``end``.
+
+    ``generation`` is that of a replay which has written their rows. ``is_kept``: these rows have events that the partition
+    lacks, so a repair must not replace them.
+    """
+
+    begin: int
+    end: int
+    generation: int
+    is_kept: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Surroundings:
+    """What a job has to know besides the log.
+
+    Attributes:
+        available: the offset ranges of its partition that Kafka or the archive has, ascending and not adjacent.
+        erased: the offsets to ignore, ascending.
+        ranges: the windows whose rows replays have written.
+    """
+
+    available: Sequence[Offsets]
+    erased: I64 = field(default_factory=lambda: np.zeros(0, np.int64))
+    ranges: Sequence[StartRange] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,7 +22,7 @@ from fluvial.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
+from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from fluvial.verify.oracle.comparison import identity, read_table

@@ -15,8 +15,7 @@ from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder
 from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
-from fluvial.stream_apps.repair.recompute import StartRange, Surroundings
-from fluvial.stream_apps.repair.slices import Read
+from fluvial.stream_apps.repair.slices import Read, StartRange, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker, _primary_key, _rows
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -6,9 +6,8 @@ from collections.abc import AsyncGenerator
 from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.service import LogBatch, RepairLog
-from fluvial.stream_apps.repair.slices import Offsets
+from fluvial.stream_apps.repair.slices import Offsets, Surroundings
 
 
 class DeferredLog:

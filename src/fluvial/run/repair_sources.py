@@ -20,8 +20,7 @@ from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.repair.recompute import StartRange, Surroundings
-from fluvial.stream_apps.repair.slices import Offsets
+from fluvial.stream_apps.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 
 # Most slices are small, and a fetch is parsed as a whole.

@@ -33,11 +33,10 @@ from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.windows.repair.state import Settlement
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
-from fluvial.stream_apps.repair.recompute import Surroundings
-from fluvial.stream_apps.repair.slices import Read
-from fluvial.stream_apps.repair.state import Settlement
+from fluvial.stream_apps.repair.slices import Read, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory

@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import TransportError
-from fluvial.stream_apps.repair.recompute import Surroundings
-from fluvial.stream_apps.repair.slices import Offsets
+from fluvial.stream_apps.repair.slices import Offsets, Surroundings
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import SimulatedKafka
 from fluvial.transport.messages import columns_of

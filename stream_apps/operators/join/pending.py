@@ -12,8 +12,8 @@ from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.layout import Table, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
 from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.windows.repair.state import MOST_ENTRIES_PER_JOB, Settlement
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of
-from fluvial.stream_apps.repair.state import MOST_ENTRIES_PER_JOB, Settlement
 
 # key: the hash of the `on` fields, unless `has_all_keys`.
 # first, last: the times of the left events.
@@ -50,7 +50,7 @@ class JoinJob:
 
 
 class JoinRepairs:
-    """The index of a partition, and the left events to join again. It has the part of `RepairState` that services use."""
+    """The index of a partition, and the left events to join again. It has the part of `WindowRepairs` that services use."""
 
     finds_keys_first = False
 

@@ -22,11 +22,10 @@ from fluvial.stream_apps.operators.join.matching import (
     values_of,
 )
 from fluvial.stream_apps.operators.join.pending import JoinJob
+from fluvial.stream_apps.operators.windows.repair.state import Settlement
 from fluvial.stream_apps.repair.corrections import JoinCorrection, version_of
 from fluvial.stream_apps.repair.ranges import KeyRanges, TimeRanges, hash_keys
-from fluvial.stream_apps.repair.recompute import Surroundings
-from fluvial.stream_apps.repair.slices import Requests, SliceReader
-from fluvial.stream_apps.repair.state import Settlement
+from fluvial.stream_apps.repair.slices import Requests, SliceReader, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 
 # A job that needs more events is divided, unless it is no longer than the interval: the live join has needed as many.
@@ -34,7 +33,7 @@ MOST_EVENTS = 300_000
 
 
 class JoinRecomputation:
-    """The work on one job, like `fluvial.stream_apps.repair.recompute.Recomputation`."""
+    """The work on one job, like `fluvial.stream_apps.operators.windows.repair.recompute.Recomputation`."""
 
     def __init__(self, job: JoinJob, stage: PartitionStage, surroundings: Surroundings) -> None:
         assert job.rekey.join is not None

@@ -55,17 +55,17 @@ class Lookups:
         """Return the table of each lookup that a pipeline joins."""
         return tuple(self.tables.get(lookup.name) or LookupTable(lookup) for lookup in pipeline.join)
 
-    def newest_join(self, pipeline: Pipeline) -> "LookupJoin":
+    def newest_join(self, pipeline: Pipeline) -> "Enrichment":
         """Return the join with all versions that have been read."""
         tables = self.tables_of(pipeline)
-        return LookupJoin(pipeline, tables, tuple(table.end for table in tables))
+        return Enrichment(pipeline, tables, tuple(table.end for table in tables))
 
 
 NO_LOOKUPS = Lookups()
 
 
 @dataclass(frozen=True, slots=True)
-class LookupJoin:
+class Enrichment:
     """The join of a pipeline with each of its lookups at a fixed position."""
 
     pipeline: Pipeline
@@ -121,13 +121,13 @@ class LookupChange(NamedTuple):
     valid_from: int
 
 
-class LiveJoin:
+class LiveEnrichment:
     """Follows the marks of one partition. ``unmatched`` counts the events that it has left without a key. Not thread-safe."""
 
     def __init__(self, pipeline: Pipeline, lookups: Lookups) -> None:
         self._lookups = lookups
         starts = tuple(lookups.starts.get((pipeline.name, lookup.name), 0) for lookup in pipeline.join)
-        self.current = LookupJoin(pipeline, lookups.tables_of(pipeline), starts)
+        self.current = Enrichment(pipeline, lookups.tables_of(pipeline), starts)
         self.unmatched = 0
 
     def apply(self, records: RecordColumns, batch: StageBatch) -> tuple[StageBatch, list[LookupChange]]:

@@ -16,12 +16,12 @@ from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.plan.fingerprints import pipeline_fingerprint
 from fluvial.plan.previews import previews_in
 from fluvial.stream_apps.operators.alerts.corrections.messages import can_have_unmet_keys, requests_with_fields
-from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, LiveJoin, LookupChange, Lookups
+from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, LiveEnrichment, LookupChange, Lookups
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, StageOutput
 from fluvial.stream_apps.operators.windows.late_events import late_events
 from fluvial.stream_apps.operators.windows.previews import Previews
+from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
 from fluvial.stream_apps.operators.windows.row_selection import live_corrections, new_selection
-from fluvial.stream_apps.repair.state import RepairState
 from fluvial.stream_apps.validation import Rejection, take_batch
 
 _NEWEST_COPIES = "newest_copies"
@@ -81,10 +81,10 @@ class WindowOperator:
         self._state_columns = {state_column(name) for name in merged}
         self._previews = Previews(pipeline, generation) if previews_in(pipeline) else None
         self._preview_timer = ChangeTimer()
-        self.join = LiveJoin(pipeline, lookups) if pipeline.join else None
+        self.join = LiveEnrichment(pipeline, lookups) if pipeline.join else None
         self.repairs = None
         if pipeline.is_repaired:
-            self.repairs = RepairState(self.aggregation, merged, upstream_partitions, self.join, self._previews)
+            self.repairs = WindowRepairs(self.aggregation, merged, upstream_partitions, self.join, self._previews)
         self._selection = new_selection(
             pipeline,
             live_corrections(pipeline),
@@ -247,9 +247,9 @@ class RepeatingWindowOperator(WindowOperator):
     These rows lack the late events. So it asks the running pipeline to repair them again, which also corrects the copies.
     """
 
-    _running_repairs: RepairState | None = None
+    _running_repairs: WindowRepairs | None = None
 
-    def repeat(self, running: RepairState | None) -> None:
+    def repeat(self, running: WindowRepairs | None) -> None:
         """Name the repairs of the running pipeline."""
         self.repairs, self._running_repairs = None, running
 

@@ -29,10 +29,10 @@ from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorr
 from fluvial.stream_apps.operators.alerts.operator import RowRule, SilenceRule
 from fluvial.stream_apps.operators.copy import repartition as rekeying
 from fluvial.stream_apps.operators.windows.previews import Previews
+from fluvial.stream_apps.operators.windows.repair.recompute import Recomputation
+from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
 from fluvial.stream_apps.repair import corrections
 from fluvial.stream_apps.repair.corrections import CorrectionEncoder
-from fluvial.stream_apps.repair.recompute import Recomputation
-from fluvial.stream_apps.repair.state import RepairState
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.alert_history import MemoryHistory
@@ -280,15 +280,15 @@ def copies_with_new_identities(columns: Any, partition: int, offset: I64, index:
 # --- repairs
 
 
-@plant(plan_filters.restarts_amid_repairs, RepairState, "restore")
-def late_events_forgotten(restore: Any, repairs: RepairState, *state: Any) -> None:
+@plant(plan_filters.restarts_amid_repairs, WindowRepairs, "restore")
+def late_events_forgotten(restore: Any, repairs: WindowRepairs, *state: Any) -> None:
     """Resume from a checkpoint without what was still to be repaired."""
     restore(repairs, *state)
     repairs._entries = repairs._entries[:0]
 
 
-@plant(plan_filters.restarts_amid_repairs, RepairState, "state")
-def running_repair_is_not_in_the_checkpoint(state: Any, repairs: RepairState, buffer: Any) -> Any:
+@plant(plan_filters.restarts_amid_repairs, WindowRepairs, "state")
+def running_repair_is_not_in_the_checkpoint(state: Any, repairs: WindowRepairs, buffer: Any) -> Any:
     taken, repairs._taken = repairs._taken, repairs._taken[:0]
     try:
         return state(repairs, buffer)

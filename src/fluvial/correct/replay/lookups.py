@@ -6,11 +6,11 @@ from fluvial.avro.schema import SchemaSource
 from fluvial.correct.replay.plan import ReplayPlan
 from fluvial.lookups.loading import load_lookups
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.operators.lookup.enrichment import LookupJoin, mark_record
+from fluvial.stream_apps.operators.lookup.enrichment import Enrichment, mark_record
 from fluvial.transport.publisher import Publisher
 
 
-async def load_join(kafka: KafkaSettings, schemas: SchemaSource, plan: ReplayPlan) -> LookupJoin:
+async def load_join(kafka: KafkaSettings, schemas: SchemaSource, plan: ReplayPlan) -> Enrichment:
     """Return the join of a replay. Call it after the ends of its partitions are fixed: it must know what their marks name.
 
     Raises:
@@ -20,7 +20,7 @@ async def load_join(kafka: KafkaSettings, schemas: SchemaSource, plan: ReplayPla
     return lookups.newest_join(plan.pipeline)
 
 
-async def mark_positions(kafka: KafkaSettings, plan: ReplayPlan, join: LookupJoin) -> None:
+async def mark_positions(kafka: KafkaSettings, plan: ReplayPlan, join: Enrichment) -> None:
     """Mark the positions of a replay, so that workers know which keys its rows have when further versions change them.
 
     Raises:

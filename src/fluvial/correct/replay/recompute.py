@@ -23,7 +23,7 @@ from fluvial.engine.hashing import joined
 from fluvial.engine.keys import key_spans
 from fluvial.engine.rows import Rows, concat_rows
 from fluvial.engine.windows import Aggregation, StageBatch
-from fluvial.stream_apps.repair.recompute import NEVER_LATE_MS, without_lateness
+from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_LATE_MS, without_lateness
 from fluvial.stream_apps.validation import take_batch
 
 # The source partition of rows that combine all partitions.

@@ -74,7 +74,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.query import QueryTable, describe_table
 from fluvial.settings import Settings, WorkerSettings
-from fluvial.stream_apps.operators.lookup.enrichment import LookupJoin
+from fluvial.stream_apps.operators.lookup.enrichment import Enrichment
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.operators.windows.operator import exported_states
 from fluvial.stream_apps.operators.windows.row_selection import Corrections, live_corrections, new_selection
@@ -148,7 +148,7 @@ class PartitionReader:
         upstream_partitions: int,
         erased: ErasedOffsets = NOTHING_ERASED,
         generation: int = 0,
-        join: LookupJoin | None = None,
+        join: Enrichment | None = None,
     ) -> None:
         """``generation`` is that of the pipeline's workers, and ``join`` has its lookups."""
         self._join = join
@@ -514,7 +514,7 @@ class ReplayRun:
         source: ReplaySource,
         registry: Registry,
         spool: RowSpool,
-        join: LookupJoin,
+        join: Enrichment,
     ) -> None:
         s, upstream, started = self._settings, plan.topic.upstream, time.monotonic()
         count = (await asyncio.to_thread(partition_counts, s.kafka, {upstream}))[upstream] if upstream else 0

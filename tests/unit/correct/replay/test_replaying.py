@@ -22,7 +22,7 @@ from fluvial.correct.replay.recompute import (
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Session, Tumbling
-from fluvial.stream_apps.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
+from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
 from fluvial.verify.oracle.oracle import Oracle, Record, run
 from support.engine import batch_of, rows_of
 from support.logs import (

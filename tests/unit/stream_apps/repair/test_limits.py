@@ -34,8 +34,9 @@ from fluvial.provision.topics import topic_specs
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators.copy import repartition
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.repair import index, pending, recompute
-from fluvial.stream_apps.repair.recompute import StartRange
+from fluvial.stream_apps.operators.windows.repair import pending, recompute
+from fluvial.stream_apps.repair import index
+from fluvial.stream_apps.repair.slices import StartRange
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from support.aggregates import Rises
 from support.repairs import SteppedWorker, assert_same_tables, in_order

@@ -14,8 +14,8 @@ from fluvial.declare.topics import READINGS
 from fluvial.errors import PublishError, TransportError
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.repair import service
-from fluvial.stream_apps.repair.recompute import Surroundings
 from fluvial.stream_apps.repair.service import RepairHost, RepairService
+from fluvial.stream_apps.repair.slices import Surroundings
 from fluvial.transport.deployment import Deployment, Rebuild
 from fluvial.transport.messages import columns_of
 from support.repairs import SteppedWorker

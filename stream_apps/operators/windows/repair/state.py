@@ -15,15 +15,15 @@ from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, store_table, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
 from fluvial.plan.row_schemas import UPSTREAM_ROW
-from fluvial.stream_apps.operators.lookup.enrichment import LiveJoin, LookupChange
+from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.windows.previews import Previews
-from fluvial.stream_apps.repair import pending
-from fluvial.stream_apps.repair.baselines import Baselines
+from fluvial.stream_apps.operators.windows.repair import pending
+from fluvial.stream_apps.operators.windows.repair.baselines import Baselines
+from fluvial.stream_apps.operators.windows.repair.lookup_changes import EnrichmentHistory, FormerPositions
+from fluvial.stream_apps.operators.windows.repair.missed import partly_late, starts_session
+from fluvial.stream_apps.operators.windows.repair.reach import has_long_memory
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of
-from fluvial.stream_apps.repair.lookup_changes import FormerPositions, JobJoin
-from fluvial.stream_apps.repair.missed import partly_late, starts_session
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, find, hash_keys
-from fluvial.stream_apps.repair.reach import has_long_memory
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction, row_groups
 from fluvial.stream_apps.repair.withheld import WithheldRows
 
@@ -63,7 +63,7 @@ class Job:
     index: TimeIndex
     outdated_from: I64
     live_ends: I64
-    join: JobJoin | None = None
+    join: EnrichmentHistory | None = None
     baselines: Table | None = None
     previews: StageBatch | None = None
 
@@ -87,7 +87,7 @@ class Settlement:
     baselines: Sequence[Table] = ()
 
 
-class RepairState:
+class WindowRepairs:
     """The index of a partition, and what is to be repaired in it. Not thread-safe."""
 
     def __init__(
@@ -95,7 +95,7 @@ class RepairState:
         aggregation: Aggregation,
         exported: frozenset[str],
         upstream_partitions: int,
-        join: LiveJoin | None = None,
+        join: LiveEnrichment | None = None,
         previews: Previews | None = None,
     ) -> None:
         self._aggregation = aggregation

@@ -14,8 +14,8 @@ from fluvial.engine.layout import Table, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.windows import StageBatch
 from fluvial.stream_apps.operators.functions import apply_functions
-from fluvial.stream_apps.operators.lookup.enrichment import LiveJoin, LookupChange, LookupJoin
-from fluvial.stream_apps.repair.pending import blank_entries
+from fluvial.stream_apps.operators.lookup.enrichment import Enrichment, LiveEnrichment, LookupChange
+from fluvial.stream_apps.operators.windows.repair.pending import blank_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.validation import take_batch
 
@@ -27,13 +27,13 @@ FORMER = fields("offset lookup position last")
 
 
 @dataclass(frozen=True, slots=True)
-class JobJoin:
+class EnrichmentHistory:
     """The join of a repair, and the positions before it, `FORMER` each."""
 
-    current: LookupJoin
+    current: Enrichment
     former: Table
 
-    def since(self, offset: int) -> "JobJoin":
+    def since(self, offset: int) -> "EnrichmentHistory":
         """Return it without the positions that marks before an offset have replaced."""
         return replace(self, former=self.former[self.former["offset"] >= offset])
 
@@ -48,7 +48,7 @@ class JobJoin:
         return apply_functions(self.current.pipeline, take_batch(matches, np.flatnonzero(counts[event] > 1)))
 
     def all_matches(self, batch: StageBatch) -> StageBatch:
-        """Return `LookupJoin.all_matches` at its positions."""
+        """Return `Enrichment.all_matches` at its positions."""
         former = self.former[np.argsort(self.former["position"], kind="stable")]
         return self.current.all_matches(batch, [former[former["lookup"] == n] for n in range(len(self.current.tables))])
 
@@ -56,7 +56,7 @@ class JobJoin:
 class FormerPositions:
     """Those of one partition. Not thread-safe."""
 
-    def __init__(self, join: LiveJoin) -> None:
+    def __init__(self, join: LiveEnrichment) -> None:
         self._join = join
         self._former = np.zeros(0, FORMER)
 
@@ -71,9 +71,9 @@ class FormerPositions:
         self._former = np.concatenate([self._former, former])
         return entries
 
-    def for_job(self) -> JobJoin:
+    def for_job(self) -> EnrichmentHistory:
         """Return the current join and the former positions."""
-        return JobJoin(self._join.current, self._former)
+        return EnrichmentHistory(self._join.current, self._former)
 
     def forget_settled(self, entries: Table) -> None:
         """Forget the positions that none of these pending entries needs: all windows of their time are closed and repaired."""

@@ -1,7 +1,7 @@
 """Recompute the rows of a job. They are a function of the log before the job's end offset, and of nothing else."""
 
-from collections.abc import Generator, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Generator
+from dataclasses import replace
 
 import numpy as np
 
@@ -17,16 +17,27 @@ from fluvial.plan.row_schemas import UPSTREAM_VERSION
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookup.enrichment import MATCHED_SINCE, MATCHED_UNTIL
 from fluvial.stream_apps.operators.selection import Selection
+from fluvial.stream_apps.operators.windows.repair.baselines import (
+    choose_starts,
+    continue_from,
+    origins_of,
+    right_again_at,
+)
+from fluvial.stream_apps.operators.windows.repair.lookup_changes import NEW_VERSIONS
+from fluvial.stream_apps.operators.windows.repair.pending import (
+    MOST_ENTRIES,
+    blank_entries,
+    halve_entry,
+    merge_entries,
+    new_entries,
+)
+from fluvial.stream_apps.operators.windows.repair.reach import Memory, Reach, SeenEvents, find_reach
+from fluvial.stream_apps.operators.windows.repair.session_starts import MEMBERSHIP, SessionStarts
+from fluvial.stream_apps.operators.windows.repair.state import Job, Settlement
 from fluvial.stream_apps.operators.windows.row_selection import new_selection
-from fluvial.stream_apps.repair.baselines import choose_starts, continue_from, origins_of, right_again_at
 from fluvial.stream_apps.repair.corrections import Correction
-from fluvial.stream_apps.repair.lookup_changes import NEW_VERSIONS
-from fluvial.stream_apps.repair.pending import MOST_ENTRIES, blank_entries, halve_entry, merge_entries, new_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, TimeRanges, combine, find, hash_keys
-from fluvial.stream_apps.repair.reach import Memory, Reach, SeenEvents, find_reach
-from fluvial.stream_apps.repair.session_starts import MEMBERSHIP, SessionStarts
-from fluvial.stream_apps.repair.slices import Offsets, Read, Requests, Seek, SliceReader
-from fluvial.stream_apps.repair.state import Job, Settlement
+from fluvial.stream_apps.repair.slices import Read, Requests, Seek, SliceReader, StartRange, Surroundings
 from fluvial.stream_apps.repair.versions import Versions, row_groups, upstream_keys
 from fluvial.stream_apps.repair.withheld import row_codes
 from fluvial.stream_apps.stage import PartitionStage
@@ -39,35 +50,6 @@ NEVER_IDLE_MS = 1 << 61
 MOST_STATE_BYTES = 128 << 20
 # By this factor the times to read are widened, until they have the whole session or the neighbouring readings.
 WIDENING = 8
-
-
-@dataclass(frozen=True, slots=True)
-class StartRange:
-    """The windows that start at or after ``begin`` and before ``end``.
-
-    ``generation`` is that of a replay which has written their rows. ``is_kept``: these rows have events that the partition
-    lacks, so a repair must not replace them.
-    """
-
-    begin: int
-    end: int
-    generation: int
-    is_kept: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Surroundings:
-    """What a job has to know besides the log.
-
-    Attributes:
-        available: the offset ranges of its partition that Kafka or the archive has, ascending and not adjacent.
-        erased: the offsets to ignore, ascending.
-        ranges: the windows whose rows replays have written.
-    """
-
-    available: Sequence[Offsets]
-    erased: I64 = field(default_factory=lambda: np.zeros(0, np.int64))
-    ranges: Sequence[StartRange] = ()
 
 
 def without_lateness(pipeline: Pipeline) -> Pipeline:
