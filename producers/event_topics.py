@@ -141,12 +141,6 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     return EventTopic(topic, schema, key, model.event_time if model else "event_time", not_empty, declared is not None)
 
 
-def record_key_field(catalog: Catalog, topic: str) -> str | None:
-    """Return the field that is the record key of a declared event topic; None if there is no such field."""
-    declared = catalog.event_topics.get(catalog.kafka.topic(topic))
-    return declared.key if declared else None
-
-
 def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[Pipeline, ...]:
     """Return the pipelines whose windows an import can complete: all declared ones.
 

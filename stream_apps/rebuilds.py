@@ -13,7 +13,7 @@ from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.transport.deployment import APPLY_HINT, Deployment, Rebuild
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
 
 
@@ -44,7 +44,7 @@ class StageRebuilds:
     """The rebuilds of the operators of one partition. They ignore the ``erased`` records."""
 
     def __init__(
-        self, plan: TopicPlan, partition: int, deployment: Deployment, erased: ErasedOffsets = NOTHING_ERASED
+        self, plan: TopicPlan, partition: int, deployment: DeploymentRecord, erased: ErasedOffsets = NOTHING_ERASED
     ) -> None:
         self.deployment = deployment
         self._place = f"{plan.topic}[{partition}]"

@@ -30,7 +30,7 @@ from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of
 from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.validation import Rejection, take_batch, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
-from fluvial.transport.deployment import APPLY_HINT, Deployment
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
 from fluvial.transport.publisher import ProducerRecord
 
 _Windows = TypeVar("_Windows", bound=WindowOperator)
@@ -97,7 +97,7 @@ class PartitionStage:
         self._lookups = lookups
         self.max_ahead_ms = max_ahead_ms
         self._generation = generation
-        self.rebuilds = rebuilds or StageRebuilds(plan, partition, Deployment(generation))
+        self.rebuilds = rebuilds or StageRebuilds(plan, partition, DeploymentRecord(generation))
         self._upstream_partitions = upstream_partitions
         self.dead_lettered = 0
         self.records = 0

@@ -46,7 +46,7 @@ from fluvial.transport.admin import RIGHTS_HINT, TopicShape
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.dead_letters import DeadLetterLimit
-from fluvial.transport.deployment import Deployment
+from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
@@ -111,7 +111,7 @@ class Worker:
         guard: TopicGuard | None = None,
         check_stores: Callable[[], None] | None = None,
         repair_log: RepairLog | None = None,
-        deployment: Deployment | None = None,
+        deployment: DeploymentRecord | None = None,
         erased_for_rebuilds: ErasedOffsets = NOTHING_ERASED,
         lookups: Lookups = NO_LOOKUPS,
     ) -> None:
@@ -134,7 +134,7 @@ class Worker:
         self._writers = writers
         self._traces = traces
         self._erased = erased
-        self.deployment = deployment or Deployment(settings.generation)
+        self.deployment = deployment or DeploymentRecord(settings.generation)
         self._erased_for_rebuilds = erased_for_rebuilds
         self._partitions = partitions
         self._clients = clients

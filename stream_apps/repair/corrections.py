@@ -2,7 +2,6 @@
 
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 
@@ -12,6 +11,7 @@ from fluvial.columnar.records import I64, Column, Longs, Mask, take
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.keys import record_keys
 from fluvial.engine.windows import StageBatch
+from fluvial.log.versions import version_of
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.stream_apps.encoding import (
@@ -26,11 +26,8 @@ from fluvial.stream_apps.operators.copy.repartition import copy_events, copy_pre
 from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.stream_apps.repair.versions import RETRACTION
 from fluvial.stream_apps.validation import take_batch
-from fluvial.transport.deployment import Deployment
+from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import ProducerRecord
-
-# A version is a row's write timestamp: its generation, and its offset in these low bits.
-_OFFSET_BITS = 44
 
 Encoded = EncodedColumns | EncodedRecords
 
@@ -89,7 +86,7 @@ class CorrectionEncoder:
     plan: TopicPlan
     writers: TopicEncoders
     partitions: Mapping[str, int]
-    deployment: Deployment
+    deployment: DeploymentRecord
     sends_previews: bool = False
 
     def encode(self, correction: Correction | JoinCorrection) -> list[Encoded]:
@@ -176,11 +173,6 @@ class CorrectionEncoder:
         partitions = range(self.partitions[rekey.topic])
         records = [ProducerRecord(None, value, partition=p) for value in values.tolist() for p in partitions]
         return EncodedRecords(rekey.topic, records)
-
-
-def version_of(generation: Any, offset: Any) -> Any:
-    """Return the versions of rows or joined events; for numbers or arrays."""
-    return generation << _OFFSET_BITS | offset
 
 
 def _as_events(pipeline: Pipeline, rows: Mapping[str, Column]) -> StageBatch:

@@ -14,8 +14,8 @@ import pytest
 from fluvial.cassandra import connected
 from fluvial.correct.erase import Erasure
 from fluvial.correct.erase import run as erasure_run
-from fluvial.correct.replay.records import ReplayRecords
 from fluvial.correct.replay.writing import RowWriter
+from fluvial.log.replays import ReplayRecords
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.settings import Settings
 from support.commands import Commands, environment

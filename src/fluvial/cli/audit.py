@@ -10,6 +10,7 @@ import typer
 
 from fluvial.cli.console import columns, progress
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
+from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 
 if TYPE_CHECKING:
@@ -319,10 +320,10 @@ def _verdict(audit: "Audit") -> str:
 
 
 def _stamp(at: int) -> str:
-    generation, offset = at >> 44, at & ((1 << 44) - 1)
+    generation = generation_of(at)
     if generation > 50 and at > 1_000_000_000_000_000:
         return f"{at} (wall-clock time {_time(at // 1000)}: written manually?)"
-    return f"{at} (generation {generation}, offset {offset})"
+    return f"{at} (generation {generation}, offset {offset_of(at)})"
 
 
 def _expiry(at_ms: int | None, verb: str) -> str:

@@ -82,9 +82,9 @@ def replay(
     from fluvial.cli.console import progress
     from fluvial.cli.settings import settings_for
     from fluvial.correct.replay.plan import ReplayRequest
-    from fluvial.correct.replay.records import ReplayError
     from fluvial.correct.replay.run import ReplayRun
     from fluvial.diagnostics.progress import ProgressMetrics
+    from fluvial.log.replays import ReplayError
     from fluvial.monitoring.health import monitored
     from fluvial.parsing.timestamps import parse_time
     from fluvial.stream_apps.loading import load_catalog

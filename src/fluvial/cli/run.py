@@ -53,7 +53,7 @@ def run(
 
     from fluvial.cli.console import progress
     from fluvial.cli.settings import settings_for
-    from fluvial.correct.replay.records import check_generation
+    from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.together import run_together, run_until_caught_up
     from fluvial.stream_apps.loading import load_catalog
@@ -99,7 +99,7 @@ def worker(
     Example: fluvial worker --pipelines sensor_minute,sensor_hour
     """
     from fluvial.cli.settings import settings_for
-    from fluvial.correct.replay.records import check_generation
+    from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.worker import run_worker
     from fluvial.stream_apps.loading import load_catalog

@@ -5,7 +5,7 @@ import logging
 from collections.abc import Callable
 
 from fluvial.correct.rebuild.services import deployed_settings, wait_for_revision
-from fluvial.correct.replay.records import check_generation
+from fluvial.log.replays import check_generation
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import watch_rotation
 from fluvial.run.together import run_together, run_until_caught_up

@@ -14,7 +14,7 @@ from fluvial.lookups.log import LookupLog
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.operators.lookup.enrichment import Lookups
 from fluvial.transport.admin import partition_counts
-from fluvial.transport.deployment import Deployment
+from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.messages import read_to_end, write_records
 
 
@@ -31,7 +31,7 @@ def load_lookups(kafka: KafkaSettings, schemas: SchemaSource, pipelines: Sequenc
 
 
 def load_started_lookups(
-    settings: Settings, schemas: SchemaSource, pipelines: Sequence[Pipeline], deployment: Deployment
+    settings: Settings, schemas: SchemaSource, pipelines: Sequence[Pipeline], deployment: DeploymentRecord
 ) -> Lookups:
     """Return `load_lookups` with the start of each pipeline, which is recorded if it has none. Raises the same errors."""
     lookups = load_lookups(settings.kafka, schemas, pipelines)

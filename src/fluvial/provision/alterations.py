@@ -9,8 +9,8 @@ from cassandra.metadata import protect_name, protect_value
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.errors import ProvisioningError, SchemaError
+from fluvial.log.versions import last_version
 from fluvial.provision.tables import CqlSession, TableSpec, create, create_statement, stored_table
-from fluvial.sinks.rows import OFFSET_BITS
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +49,7 @@ def compare_table(session: CqlSession, keyspace: str, spec: TableSpec, generatio
         if row.column_name in added:
             types[row.column_name] = row.type
             # Cassandra hides all cells with a write timestamp before the drop, and those of fluvial are not times.
-            if row.ms * 1000 >= (generation + 1) << OFFSET_BITS:
+            if row.ms * 1000 > last_version(generation):
                 return TableChange(
                     replaced_because=f"column {row.column_name} was dropped by hand and would stay empty"
                 )
@@ -70,7 +70,7 @@ def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation:
     statements += [create_statement(spec)] if change.replaced_because or change.is_missing else []
     statements += [f"ALTER TABLE {table} ADD {protect_name(name)} {kind}" for name, kind in change.added.items()]
     # With the default, the current time, a column that is added again later would hide all its new cells.
-    before_generation = (generation << OFFSET_BITS) - 1
+    before_generation = last_version(generation - 1)
     statements += [
         f"ALTER TABLE {table} DROP {protect_name(name)} USING TIMESTAMP {before_generation}" for name in change.dropped
     ]

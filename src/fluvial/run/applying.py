@@ -25,11 +25,11 @@ from fluvial.correct.rebuild.steps import Step, plan_steps
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.correct.replay.plan import ReplayRequest
 from fluvial.correct.replay.run import ReplayRun
-from fluvial.correct.replay.sources import TopicSource
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.log.sources import TopicSource
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions

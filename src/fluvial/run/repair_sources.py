@@ -12,10 +12,10 @@ import numpy as np
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import archived_bounds, archived_gaps, archived_partitions, first_since
 from fluvial.cassandra import close, connect
-from fluvial.correct.replay.erased import erased_for
-from fluvial.correct.replay.records import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
-from fluvial.correct.replay.sources import ArchiveSource, LogBatch, TopicSource
 from fluvial.declare.pipelines import Pipeline
+from fluvial.log.erased import erased_for
+from fluvial.log.replays import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
+from fluvial.log.sources import ArchiveSource, LogBatch, TopicSource
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog

@@ -9,9 +9,9 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.reach import archived_ranges
-from fluvial.correct.replay.sources import ArchiveSource
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
+from fluvial.log.sources import ArchiveSource
 from fluvial.lookups.loading import load_started_lookups
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan

@@ -27,7 +27,7 @@ from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
-from fluvial.transport.deployment import Deployment, read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import read_erased_rows
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord
@@ -125,7 +125,7 @@ def build_sink(
     from_available: AcceptedGaps | None = None,
     *,
     traces: Tracer = NO_TRACING,
-    deployment: Deployment | None = None,
+    deployment: DeploymentRecord | None = None,
 ) -> WatchedSink:
     """Return a sink for the configured pipelines. Contacts the registry and Kafka, and connects to Cassandra.
 

@@ -105,7 +105,7 @@ class Rebuild:
 
 
 @dataclass(frozen=True, slots=True)
-class Deployment:
+class DeploymentRecord:
     """The rebuilds of a worker group.
 
     Attributes:
@@ -139,7 +139,7 @@ class Deployment:
         return rebuild.horizon if rebuild else None
 
 
-def read_deployment(settings: Settings) -> Deployment:
+def read_deployment(settings: Settings) -> DeploymentRecord:
     """Return the record of the settings' worker group; an empty one if there is none. Blocking.
 
     Raises:
@@ -150,7 +150,7 @@ def read_deployment(settings: Settings) -> Deployment:
     return unpack_deployment(messages[-1].value() if messages else None, settings.worker.generation)
 
 
-def store_deployment(settings: Settings, deployment: Deployment) -> None:
+def store_deployment(settings: Settings, deployment: DeploymentRecord) -> None:
     """Replace the record. Blocking; returns when Kafka has stored it.
 
     Raises:
@@ -160,21 +160,21 @@ def store_deployment(settings: Settings, deployment: Deployment) -> None:
     write_records(settings.kafka, topic, {_KEY: pack_deployment(deployment)})
 
 
-def pack_deployment(deployment: Deployment) -> bytes:
+def pack_deployment(deployment: DeploymentRecord) -> bytes:
     """Return the value of the record."""
     stored = asdict(deployment) | {"format": FORMAT}
     del stored["worker_generation"]
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
-def unpack_deployment(value: bytes | None, worker_generation: int) -> Deployment:
+def unpack_deployment(value: bytes | None, worker_generation: int) -> DeploymentRecord:
     """Return what `pack_deployment` has written, for a process with this setting.
 
     Raises:
         TransportError: it has another format.
     """
     if value is None:
-        return Deployment(worker_generation)
+        return DeploymentRecord(worker_generation)
     stored = json.loads(value)
     if stored["format"] != FORMAT:
         raise TransportError(
@@ -182,7 +182,7 @@ def unpack_deployment(value: bytes | None, worker_generation: int) -> Deployment
             hint="install the version of fluvial with which `fluvial apply` was run",
         )
     rebuilds = {name: _unpack_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
-    return Deployment(worker_generation, rebuilds, stored["recorded_generation"], stored["revision"])
+    return DeploymentRecord(worker_generation, rebuilds, stored["recorded_generation"], stored["revision"])
 
 
 def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:

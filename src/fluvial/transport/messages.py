@@ -115,7 +115,7 @@ def columns_of(topic: str, partition: int, records: Iterable[PlainRecord], next_
     return RecordColumns(topic, partition, offset, timestamp, keys, values, headers, next_offset)
 
 
-class RangeReader:
+class RecordReader:
     """Reads a few records at any offsets. Blocking; it does not join a group."""
 
     def __init__(self, kafka: KafkaSettings) -> None:

@@ -13,6 +13,7 @@ from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT
 from fluvial.engine.runs import places_after, run_bounds
 from fluvial.engine.windows import StageBatch
+from fluvial.log.versions import OFFSET_BITS
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.stream_apps.repair.ranges import combine, hash_keys
 
@@ -20,7 +21,6 @@ Columns = dict[str, Column]
 
 # Of the events of a side: the hash of the `on` fields, and partition and offset in their topic as one number.
 KEY_HASH, ORIGIN = "__key", "__origin"
-_OFFSET_BITS = 44
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +51,7 @@ def right_events(join: PlannedJoin, copies: EventColumns, rows: I64) -> Columns:
 def _select(join: PlannedJoin, copies: EventColumns, names: tuple[str, ...], rows: I64) -> Columns:
     columns = {name: take(copies.columns[name], rows) for name in names}
     partition, offset = (copies.longs(f"upstream_{name}").values[rows] for name in ("partition", "offset"))
-    origin = partition << _OFFSET_BITS | offset
+    origin = partition << OFFSET_BITS | offset
     return columns | {KEY_HASH: longs(hash_keys(key_spans(columns, join.left.on))), ORIGIN: longs(origin)}
 
 

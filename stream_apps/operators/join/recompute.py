@@ -10,6 +10,7 @@ from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, Table
 from fluvial.engine.stored_columns import compact
 from fluvial.engine.windows import StageBatch
+from fluvial.log.versions import version_of
 from fluvial.stream_apps.operators.join.inputs import is_right
 from fluvial.stream_apps.operators.join.matching import (
     ORIGIN,
@@ -23,7 +24,7 @@ from fluvial.stream_apps.operators.join.matching import (
 )
 from fluvial.stream_apps.operators.join.pending import JoinJob
 from fluvial.stream_apps.operators.windows.repair.state import Settlement
-from fluvial.stream_apps.repair.corrections import JoinCorrection, version_of
+from fluvial.stream_apps.repair.corrections import JoinCorrection
 from fluvial.stream_apps.repair.ranges import KeyRanges, TimeRanges, hash_keys
 from fluvial.stream_apps.repair.slices import Requests, SliceReader, Surroundings
 from fluvial.stream_apps.stage import PartitionStage

@@ -18,6 +18,7 @@ from fluvial.engine.aligned_windows import AlignedWindows
 from fluvial.engine.layout import ADD, NO_TIME
 from fluvial.engine.snapshots import stored_field
 from fluvial.engine.windows import Aggregation
+from fluvial.log.versions import MAX_OFFSET
 from fluvial.sinks import app as sink_app
 from fluvial.sinks import rows as sink_rows
 from fluvial.sinks import tables
@@ -122,7 +123,7 @@ def row_of_a_zombie_is_not_stamped(stamps: Any, columns: Any, retention_days: in
 def no_generation_in_the_timestamp(stamps: Any, columns: Any, retention_days: int) -> RowTimestamps:
     """Do not let corrected rows replace older ones."""
     right = stamps(columns, retention_days)
-    return RowTimestamps(right.written & ((1 << sink_rows.OFFSET_BITS) - 1), right.expires_ms)
+    return RowTimestamps(right.written & MAX_OFFSET, right.expires_ms)
 
 
 @plant(plan_filters.old_rows, tables, "result_timestamps")

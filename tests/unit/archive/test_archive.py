@@ -23,7 +23,7 @@ from fluvial.archive.reader import (
 )
 from fluvial.archive.writer import PartitionWriter
 from fluvial.columnar.records import RecordColumns
-from fluvial.correct.replay.sources import ArchiveSource
+from fluvial.log.sources import ArchiveSource
 from fluvial.settings import KafkaSettings
 from fluvial.transport.record_batches import all_headers, parse, readable, walk
 from support.record_batches import Rec, build

@@ -34,8 +34,8 @@ from fluvial.archive.storage import Extent
 from fluvial.archive.webhdfs import HdfsClient
 from fluvial.archive.writer import PartitionWriter
 from fluvial.columnar.records import RecordColumns
-from fluvial.correct.replay.sources import ArchiveSource
 from fluvial.diagnostics import failpoints
+from fluvial.log.sources import ArchiveSource
 from fluvial.transport.record_batches import parse, walk
 from support.hdfs import hdfs_server
 from support.object_store import ObjectServer, azure_is_installed, azure_server, gcs_server, s3_server

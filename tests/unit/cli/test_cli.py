@@ -128,7 +128,7 @@ def test_bounded_run_has_the_options_of_a_run_and_fails_if_interrupted(
         given.append((settings, accepted))
         return code == 0
 
-    monkeypatch.setattr("fluvial.correct.replay.records.check_generation", lambda *_: None)
+    monkeypatch.setattr("fluvial.log.replays.check_generation", lambda *_: None)
     monkeypatch.setattr("fluvial.run.together.run_until_caught_up", run)
     with pytest.raises(SystemExit) as e:
         main(["run", "--until-caught-up", "--from-available", "t:3@5", "--http-port", "9"])

@@ -10,7 +10,7 @@ from fluvial import Fluvial
 from fluvial.errors import FluvialError, TransportError
 from fluvial.library import services
 from fluvial.run.lifecycle import stop_on_signal
-from fluvial.transport.deployment import Deployment
+from fluvial.transport.deployment import DeploymentRecord
 from support.rooms import ROOMS
 
 
@@ -49,7 +49,7 @@ def fake(monkeypatch) -> FakeServices:
     fake = FakeServices()
     monkeypatch.setattr(services, "run_together", fake.run)
     monkeypatch.setattr(services, "wait_for_revision", fake.wait_for_revision)
-    monkeypatch.setattr(services, "read_deployment", lambda settings: Deployment(0))
+    monkeypatch.setattr(services, "read_deployment", lambda settings: DeploymentRecord(0))
     return fake
 
 

@@ -17,7 +17,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.sink import DeadLetterWriter, build_sink
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.deployment import Deployment
+from fluvial.transport.deployment import DeploymentRecord
 
 CATALOG = Catalog((DECLARATION,))
 SCHEMA = load_schema("fluvial.DeadLetter")
@@ -69,7 +69,7 @@ def test_sink_reports_a_cassandra_that_is_still_starting(monkeypatch: pytest.Mon
     def prepares(*_: Any, **__: Any) -> None:
         raise OperationTimedOut
 
-    monkeypatch.setattr("fluvial.run.sink.read_deployment", lambda _: Deployment())
+    monkeypatch.setattr("fluvial.run.sink.read_deployment", lambda _: DeploymentRecord())
     monkeypatch.setattr("fluvial.run.sink.read_erased_rows", lambda *_: ({}, {}))
     monkeypatch.setattr("fluvial.run.sink.connect", lambda *_: "a session")
     monkeypatch.setattr("fluvial.run.sink.close", closed.append)

@@ -26,10 +26,10 @@ from fluvial.correct.erase.remaining import (
 )
 from fluvial.correct.erase.tables import ExpectedRows, SubjectTables, TableRows
 from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
-from fluvial.correct.replay.sources import TopicSource
 from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import FluvialError
+from fluvial.log.sources import TopicSource
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
@@ -39,7 +39,7 @@ from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.transport.admin import partition_counts
-from fluvial.transport.deployment import Deployment, read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import (
     ERASED_TOPIC,
     NOTHING_ERASED,
@@ -90,7 +90,7 @@ class Erasure:
         self._archives = list_archives(settings, archives)
         self._topics = searched_topics(catalog, name)
         self._erased_before = NOTHING_ERASED
-        self._deployment = Deployment(settings.worker.generation)
+        self._deployment = DeploymentRecord(settings.worker.generation)
         self._offsets: dict[PartitionId, list[I64]] = defaultdict(list)
         # Also by records that were erased before.
         self._topics_with_id: set[str] = set()

@@ -21,12 +21,13 @@ from cassandra.query import SimpleStatement
 from fluvial.columnar.arrow import key_value
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Longs, Spans
 from fluvial.correct.erase.topics import Subject
-from fluvial.correct.replay.records import MissingReplaysError, ReplayRecords
 from fluvial.declare.pipelines import Pipeline
+from fluvial.log.replays import MissingReplaysError, ReplayRecords
+from fluvial.log.versions import generation_of, last_version, version_of
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryTable, key_text, parse_key
 from fluvial.query.tables import all_series, catalogues_of
-from fluvial.sinks.rows import OFFSET_BITS, time_buckets
+from fluvial.sinks.rows import time_buckets
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired, select_partitions
 from fluvial.sinks.series_catalogue import delete_series
 
@@ -66,7 +67,7 @@ class TableRows:
     def expect(self, offsets: Mapping[Key, int], generation: int) -> None:
         """Add the rows of latest events that a worker writes for these offsets."""
         for key, offset in offsets.items():
-            self.last_written[key] = max(self.last_written.get(key, 0), generation << OFFSET_BITS | offset)
+            self.last_written[key] = max(self.last_written.get(key, 0), version_of(generation, offset))
 
     def add(self, moment: datetime, written: int | None) -> None:
         """Count a row."""
@@ -123,7 +124,7 @@ class SubjectTables:
         statement = self._session.prepare(f"DELETE FROM {_full_name(table)} USING TIMESTAMP ? WHERE {where}")  # noqa: S608 (quoted)
         values = [(written, *key) for key, written in rows.last_written.items()]
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
-        return max(worker_generation, rows.written >> OFFSET_BITS)
+        return max(worker_generation, generation_of(rows.written))
 
     def _delete_windows(self, rows: TableRows, until_ms: int, worker_generation: int) -> int:
         table, by_row = rows.table, self._subject.field not in _key_names(rows.table)
@@ -136,8 +137,8 @@ class SubjectTables:
             f"DELETE FROM {_full_name(table)} USING TIMESTAMP ? WHERE {' AND '.join(conditions)}"  # noqa: S608 (quoted)
         )
         if "generation" in dict(table.columns):
-            generation = max(worker_generation, rows.written >> OFFSET_BITS, *self._replay_generations(table))
-            timestamp = (generation + 1 << OFFSET_BITS) - 1
+            generation = max(worker_generation, generation_of(rows.written), *self._replay_generations(table))
+            timestamp = last_version(generation)
         else:  # raw readings are written at their event time in µs
             generation, timestamp = worker_generation, max(rows.written, until_ms * 1000)
         values = [(timestamp, *key) if by_row else (timestamp, *key, until_ms) for key in sorted(rows.keys, key=str)]

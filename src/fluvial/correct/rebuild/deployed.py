@@ -10,7 +10,7 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, StoredCheckpoints, checkpoint_topic, read_topic
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.transport.admin import GroupProgress, admin_client, partition_counts, topic_ids
-from fluvial.transport.deployment import Deployment, read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import existing_topics
 from fluvial.transport.messages import write_records
 
@@ -44,7 +44,7 @@ class Deployed:
         manifests: the newest checkpoint of each partition, in the highest generation that workers have used.
     """
 
-    deployment: Deployment = field(default_factory=Deployment)
+    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
     logs: Mapping[str, Log] = field(default_factory=dict)
     manifests: Mapping[StateId, Manifest] = field(default_factory=dict)
 

@@ -7,9 +7,9 @@ import numpy as np
 
 from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import I64, RecordColumns, before_offset
-from fluvial.correct.replay.sources import ReplaySource
 from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.keys import key_spans
+from fluvial.log.sources import LogSource
 from fluvial.sinks.rows import result_timestamps
 from fluvial.stream_apps.repair.ranges import combine, find, hash_keys
 from fluvial.transport.erased import select_records
@@ -34,7 +34,7 @@ def newest_of_several(versions: I64) -> I64:
 
 
 async def read_newest_of_several(
-    source: ReplaySource, pipeline: Pipeline, decoder: Decoder, partition: int, stretch: tuple[int, int]
+    source: LogSource, pipeline: Pipeline, decoder: Decoder, partition: int, stretch: tuple[int, int]
 ) -> AsyncIterator[RecordColumns]:
     """Yield those records from an offset range of a result topic. This takes 24 bytes per record, and as much for sorting.
 

@@ -17,10 +17,10 @@ from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.correct.replay.recompute import WindowRange
 from fluvial.correct.replay.side_tables import as_columns
 from fluvial.declare.pipelines import Pipeline
+from fluvial.log.versions import MAX_OFFSET
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.row_schemas import RecordSchema
 from fluvial.settings import Settings
-from fluvial.sinks.rows import OFFSET_BITS
 from fluvial.stream_apps.encoding import encode_deletions
 from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
 from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
@@ -72,7 +72,7 @@ class OldRows:
         fields = [field for field in schema["fields"] if field["name"] in names]
         for rows in self._select(pipeline.name):
             # The last timestamp before the generation: a row that the workers write meanwhile stays.
-            origin = {"generation": self._generation - 1, "source_offset": (1 << OFFSET_BITS) - 1}
+            origin = {"generation": self._generation - 1, "source_offset": MAX_OFFSET}
             columns = as_columns(rows, {"fields": fields})
             asyncio.run(publish(columns | {name: longs(np.full(len(rows), n)) for name, n in origin.items()}))
             deleted += len(rows)

@@ -33,7 +33,7 @@ from fluvial.provision.alterations import TableChange, compare_table
 from fluvial.provision.tables import table_spec
 from fluvial.settings import Settings
 from fluvial.stream_apps.rebuilds import operator_owners
-from fluvial.transport.deployment import Deployment, Horizon, Rebuild, Status
+from fluvial.transport.deployment import DeploymentRecord, Horizon, Rebuild, Status
 from fluvial.verify.stores.losses import find_losses
 
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
@@ -100,7 +100,7 @@ class ChangePlan:
     """
 
     changes: tuple[Change, ...] = ()
-    deployment: Deployment = field(default_factory=Deployment)
+    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
     unchanged: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
     lost_topics: tuple[str, ...] = ()

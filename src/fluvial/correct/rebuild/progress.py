@@ -10,7 +10,7 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.transport.admin import partition_counts
-from fluvial.transport.deployment import Deployment
+from fluvial.transport.deployment import DeploymentRecord
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Backlog:
 class RebuildProgress:
     """The progress of some steps, each of which comes after those that it reads. Blocking."""
 
-    def __init__(self, settings: Settings, deployment: Deployment, steps: Sequence[Step]) -> None:
+    def __init__(self, settings: Settings, deployment: DeploymentRecord, steps: Sequence[Step]) -> None:
         self._settings = settings
         self._deployment = deployment
         self._pending = [(step.name, *operator) for step in steps for operator in _operators(step)]

@@ -18,7 +18,7 @@ from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.deployment import (
-    Deployment,
+    DeploymentRecord,
     Rebuild,
     deployment_topic,
     read_deployment,
@@ -30,8 +30,8 @@ log = logging.getLogger(__name__)
 
 
 def record_raised_generation(
-    settings: Settings, catalog: Catalog, registry: Registry, deployment: Deployment
-) -> Deployment:
+    settings: Settings, catalog: Catalog, registry: Registry, deployment: DeploymentRecord
+) -> DeploymentRecord:
     """Return the record for a worker whose generation is above the recorded one. The first such worker writes it. Blocking.
 
     Raises:

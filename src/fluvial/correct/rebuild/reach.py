@@ -18,11 +18,11 @@ from fluvial.archive.reader import archived_bounds, archived_files, archived_gap
 from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import I64, before_offset
 from fluvial.correct.rebuild.deployed import Deployed, Log
-from fluvial.correct.replay.sources import ArchiveSource, ReplaySource, TopicSource
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
 from fluvial.engine.hashing import Interner
+from fluvial.log.sources import ArchiveSource, LogSource, TopicSource
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS
@@ -144,7 +144,7 @@ class ReachFinder:
             bounds = [await self._examine(source, p, *at) for p, at in enumerate(stretches) if at[0] < at[1]]
         return max((estimate.deleted_until for _, estimate in bounds), default=now_ms())
 
-    async def _examine(self, source: ReplaySource, partition: int, first: int, end: int) -> tuple[Cut, Cut]:
+    async def _examine(self, source: LogSource, partition: int, first: int, end: int) -> tuple[Cut, Cut]:
         """Return the certain cut before some records, and an earlier one if they are imported history."""
         limits, record_keys = [now_ms()] if first == end else [], Interner()
         checkpoint = self._checkpoints.get(partition)
@@ -193,7 +193,7 @@ def archived_ranges(archive: str, topic: str, log: Log) -> dict[int, tuple[int, 
 
 
 async def earliest_event(
-    source: ReplaySource, stretches: Mapping[int, tuple[int, int]], decoder: Decoder, event_time: str, enough_ms: int
+    source: LogSource, stretches: Mapping[int, tuple[int, int]], decoder: Decoder, event_time: str, enough_ms: int
 ) -> int | None:
     """Return the least event time in some offset ranges, or the first one found that is at most ``enough_ms``.
 

@@ -10,8 +10,8 @@ from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.reach import Cut, Reach, ReachFinder, cut_of_rows, earliest_event, horizon_of
 from fluvial.correct.rebuild.steps import Step, plan_steps
 from fluvial.correct.rebuild.stored_rows import LATEST_MS, StoredRows
-from fluvial.correct.replay.sources import ArchiveSource, TopicSource
 from fluvial.declare.pipelines import Pipeline, Rekey
+from fluvial.log.sources import ArchiveSource, TopicSource
 from fluvial.plan.descriptions import DIGEST, declaration_digest
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog

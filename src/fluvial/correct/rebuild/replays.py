@@ -4,9 +4,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from fluvial.correct.replay.recompute import Lateness
-from fluvial.correct.replay.records import DONE, PARTIAL, ReplayRecord
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
+from fluvial.log.replays import DONE, PARTIAL, ReplayRecord
 from fluvial.parsing.timestamps import ms_from_datetime
 
 

@@ -16,7 +16,7 @@ from fluvial.settings import Settings
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import (
     APPLY_HINT,
-    Deployment,
+    DeploymentRecord,
     Rebuild,
     deployment_topic,
     read_deployment,
@@ -31,7 +31,7 @@ ANSWER_SECONDS = 5.0
 log = logging.getLogger(__name__)
 
 
-def left_out(settings: Settings, catalog: Catalog, deployment: Deployment) -> dict[str, str]:
+def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
     """Return the configured pipelines that a service must not run now, each with the reason.
 
     Raises:
@@ -50,7 +50,7 @@ def left_out(settings: Settings, catalog: Catalog, deployment: Deployment) -> di
     return {name: reasons[0] for name, reasons in extended.items() if isinstance(steps[name].declared, Pipeline)}
 
 
-def require_deployed(settings: Settings, catalog: Catalog, deployment: Deployment) -> None:
+def require_deployed(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
     """Check that a service can run all configured pipelines.
 
     Raises:
@@ -60,7 +60,7 @@ def require_deployed(settings: Settings, catalog: Catalog, deployment: Deploymen
         raise ChangeError(f"cannot run {name}: {reason}", hint=f"use the current declarations, or {APPLY_HINT}")
 
 
-def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployment) -> Settings | None:
+def deployed_settings(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Settings | None:
     """Return settings without the pipelines that are `left_out`, and warn about each; None if none remains.
 
     Raises:

@@ -11,9 +11,9 @@ from cassandra.metadata import protect_name
 from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.columnar.records import EARLIEST_MS, I64
 from fluvial.correct.replay.recompute import WindowRange
-from fluvial.correct.replay.records import ReplayRecord, ReplayRecords
 from fluvial.correct.replay.writing import scan_rows
 from fluvial.declare.pipelines import Pipeline
+from fluvial.log.replays import ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryTable, describe_tables
 from fluvial.query.tables import no_answer

@@ -8,12 +8,12 @@ from pathlib import Path
 from fluvial import __version__
 from fluvial.compiling.kernel_cache import kernel_digest, kernel_sources
 from fluvial.correct.replay.recompute import Lateness, WindowRange, event_times, overlapping_windows
-from fluvial.correct.replay.records import ReplayError
-from fluvial.correct.replay.sources import LogExtent
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
 from fluvial.errors import PipelineError
+from fluvial.log.replays import ReplayError
+from fluvial.log.sources import LogExtent
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog

@@ -19,7 +19,6 @@ from fluvial.avro.registry import Registry
 from fluvial.cassandra import close, connect
 from fluvial.columnar.records import RecordColumns, RowError, before_offset
 from fluvial.correct.replay.cascade import Cascade, new_encoder
-from fluvial.correct.replay.erased import erased_for
 from fluvial.correct.replay.latest import LatestReplay
 from fluvial.correct.replay.lookups import load_join, mark_positions
 from fluvial.correct.replay.plan import (
@@ -42,18 +41,7 @@ from fluvial.correct.replay.recompute import (
     new_replay,
     overlapping_windows,
 )
-from fluvial.correct.replay.records import (
-    DONE,
-    PARTIAL,
-    READING,
-    REFUSED,
-    WRITING,
-    ReplayError,
-    ReplayRecord,
-    ReplayRecords,
-)
 from fluvial.correct.replay.side_tables import create, exists, side_name
-from fluvial.correct.replay.sources import ArchiveSource, LogBatch, ReplaySource, TopicSource
 from fluvial.correct.replay.writing import (
     Destination,
     RowCounts,
@@ -68,6 +56,18 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, format_duration, no_report
 from fluvial.engine.windows import StageBatch
+from fluvial.log.erased import erased_for
+from fluvial.log.replays import (
+    DONE,
+    PARTIAL,
+    READING,
+    REFUSED,
+    WRITING,
+    ReplayError,
+    ReplayRecord,
+    ReplayRecords,
+)
+from fluvial.log.sources import ArchiveSource, LogBatch, LogSource, TopicSource
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
@@ -485,13 +485,13 @@ class ReplayRun:
             spool.counts, self._bad, writer.tally, *writer.not_recomputed(), in_table,
         )  # fmt: skip
 
-    def _source(self) -> ReplaySource:
+    def _source(self) -> LogSource:
         topic, archive = self._pipeline.source, self._request.archive
         if archive is not None:
             return ArchiveSource(object_url(archive) or local_path(archive).resolve(), topic)
         return TopicSource(self._settings.kafka, topic, rate=self._request.rate)
 
-    async def _plan(self, source: ReplaySource) -> ReplayPlan:
+    async def _plan(self, source: LogSource) -> ReplayPlan:
         r = self._request
         if r.begin >= r.end:
             raise ReplayError("the range is empty", hint="--from must be before --to")
@@ -511,7 +511,7 @@ class ReplayRun:
         self,
         plan: ReplayPlan,
         record: ReplayRecord,
-        source: ReplaySource,
+        source: LogSource,
         registry: Registry,
         spool: RowSpool,
         join: Enrichment,

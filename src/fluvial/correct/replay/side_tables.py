@@ -20,7 +20,6 @@ from fluvial.columnar.records import I64, Column
 from fluvial.correct.replay.cascade import Cascade, new_encoder
 from fluvial.correct.replay.plan import pipeline_and_topic
 from fluvial.correct.replay.recompute import ALL_PARTITIONS, WindowRange
-from fluvial.correct.replay.records import DONE, READING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.correct.replay.writing import (
     PROVENANCE,
     RowDifferences,
@@ -33,6 +32,7 @@ from fluvial.correct.replay.writing import (
     wait_for_sink,
 )
 from fluvial.diagnostics.progress import ReportProgress, no_report
+from fluvial.log.replays import DONE, READING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import EARLIEST, datetime_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import DDL_SECONDS

@@ -27,11 +27,11 @@ from fluvial.columnar.columns import longs, repeat_text
 from fluvial.columnar.records import I64, Column, Longs, Spans, take
 from fluvial.correct.replay.merged_sessions import is_merged
 from fluvial.correct.replay.recompute import ReplayCounts, ReplayedRows, WindowRange
-from fluvial.correct.replay.records import WRITING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.engine.hashing import Interner, joined
+from fluvial.log.replays import WRITING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import datetime_from_ms, iso_from_ms
 from fluvial.query import QueryError, QueryTable
 from fluvial.query.cells import RawPage, decoded, execute_raw

@@ -15,18 +15,18 @@ from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS, connected
 from fluvial.columnar.records import EVERY_PARTITION
-from fluvial.correct.replay.records import MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
 from fluvial.errors import AuditError
+from fluvial.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan, plan_topics
 from fluvial.settings import CassandraSettings, Settings
 from fluvial.stream_apps.placement import key_fields
 from fluvial.transport.admin import GroupPosition, GroupProgress, partition_counts
-from fluvial.transport.deployment import Deployment, read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.verify.audit.ledger import (
     AuditedLine,
     LedgerLine,
@@ -349,7 +349,7 @@ class Auditor:
         self._log = AuditReader(settings)
 
     @cached_property
-    def _deployment(self) -> Deployment:
+    def _deployment(self) -> DeploymentRecord:
         return read_deployment(self._settings)
 
     def audit(self, rows: RowAuditOptions | None) -> Audit:

@@ -20,7 +20,7 @@ from fluvial.settings import RegistrySettings, Settings
 from fluvial.transport.admin import GroupPosition
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.dead_letters import named_pipelines
-from fluvial.transport.deployment import Deployment
+from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.verify.audit.ledger import SideTopicCount
 from fluvial.verify.oracle.from_kafka import (
@@ -139,7 +139,7 @@ class AuditReader:
         return n
 
     def late(
-        self, topic: str, positions: list[GroupPosition], deployment: Deployment, meter: ProgressMeter
+        self, topic: str, positions: list[GroupPosition], deployment: DeploymentRecord, meter: ProgressMeter
     ) -> SideTopicOffsets:
         """Return the late events of the current generations, by pipeline and source partition."""
         offsets = SideTopicOffsets(topic, any(p.begin > 0 for p in positions))
@@ -234,7 +234,7 @@ class SourceRecompute:
     pipelines: Sequence[Pipeline]
     upstream_partitions: int
     max_ahead_ms: int
-    deployment: Deployment
+    deployment: DeploymentRecord
     selection: RowSelection
     replayed: Mapping[str, Sequence[WindowStarts]] = field(default_factory=dict)
     repaired: Collection[tuple[str, int]] = ()

@@ -17,13 +17,13 @@ import numpy as np
 from fluvial.cassandra import CassandraError, connected
 from fluvial.correct.replay.plan import first_complete_time
 from fluvial.correct.replay.recompute import overlapping_windows
-from fluvial.correct.replay.records import DONE, ReplayError, ReplayRecord, ReplayRecords
-from fluvial.correct.replay.sources import log_extent
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
 from fluvial.engine.hashing import Interner
 from fluvial.engine.layout import NO_TIME
 from fluvial.engine.windows import stored_keys
+from fluvial.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords
+from fluvial.log.sources import log_extent
 from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan

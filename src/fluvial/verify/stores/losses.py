@@ -23,8 +23,8 @@ from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.transport.admin import CommittedOffsets, admin_client
-from fluvial.transport.deployment import APPLY_HINT, Deployment, read_deployment
-from fluvial.transport.messages import RangeReader
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
+from fluvial.transport.messages import RecordReader
 from fluvial.verify.stores.marks import (
     Marks,
     TopicMark,
@@ -121,7 +121,7 @@ class StoreCheck:
     """
 
     def __init__(
-        self, settings: Settings, catalog: Catalog, deployment: Deployment, session: Any, registry: Registry
+        self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, session: Any, registry: Registry
     ) -> None:
         self._settings = settings
         self._catalog = catalog
@@ -196,8 +196,8 @@ class StoreCheck:
         return self._clients.enter_context(closing(CommittedOffsets(self._settings.kafka, self._settings.sink.group)))
 
     @cached_property
-    def _reader(self) -> RangeReader:
-        return self._clients.enter_context(closing(RangeReader(self._settings.kafka)))
+    def _reader(self) -> RecordReader:
+        return self._clients.enter_context(closing(RecordReader(self._settings.kafka)))
 
     def _read_marks(self) -> dict[str, Marks]:
         """Return the marks by pipeline, except those that a higher generation has outdated."""

@@ -17,7 +17,7 @@ from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.settings import Settings
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
-from fluvial.transport.messages import RangeReader
+from fluvial.transport.messages import RecordReader
 
 SAMPLE_RECORDS = 8
 # How far after missing rows their deletions are searched for.
@@ -38,7 +38,7 @@ class RowSampler:
 
     settings: Settings
     session: Any
-    reader: RangeReader
+    reader: RecordReader
     decoder: Decoder
     pipeline: Pipeline
     generation: int

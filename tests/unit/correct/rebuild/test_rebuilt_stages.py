@@ -29,7 +29,7 @@ from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
-from fluvial.transport.deployment import Deployment, Horizon, Rebuild, pack_deployment, unpack_deployment
+from fluvial.transport.deployment import DeploymentRecord, Horizon, Rebuild, pack_deployment, unpack_deployment
 from support.stages import Stages, fetch
 
 MINUTE = 60_000
@@ -52,7 +52,7 @@ def readings(stages: Stages, minutes) -> list:
 
 
 def stage_of(stages: Stages, erased=(), **rebuilds: Rebuild) -> PartitionStage:
-    plan, deployment = stages.deployment.plans["readings"], Deployment(0, rebuilds)
+    plan, deployment = stages.deployment.plans["readings"], DeploymentRecord(0, rebuilds)
     return PartitionStage(
         plan,
         0,
@@ -139,7 +139,7 @@ def test_workers_continue_from_the_seed_of_an_archive() -> None:
 
 def deployed_as(snapshot: dict, log: Log | None = None, **rebuilds: Rebuild) -> Deployed:
     manifests = {StateId("readings", 0, 0): Manifest(30, snapshot, {})}
-    return Deployed(Deployment(0, rebuilds), {"readings": log or Log("id", (0,), (30,))}, manifests)
+    return Deployed(DeploymentRecord(0, rebuilds), {"readings": log or Log("id", (0,), (30,))}, manifests)
 
 
 def changes(deployed: Deployed, *pipelines: Pipeline, alerts=()) -> dict[str, list[str]]:
@@ -244,7 +244,7 @@ def test_services_leave_out_what_is_paused_or_outdated_and_refuse_what_was_not_a
     )
     digests = [declaration_digest(catalog.pipelines[0]) for catalog in (old, new)]
     done = Rebuild(digests[1], 1, "done", earlier_digests=(digests[0],))
-    applied, paused = (Deployment(0, {"fine": replace(done, status=status)}) for status in ("done", "paused"))
+    applied, paused = (DeploymentRecord(0, {"fine": replace(done, status=status)}) for status in ("done", "paused"))
     assert left_out(Settings(), new, applied) == {}
     assert list(left_out(Settings(), new, paused)) == list(left_out(Settings(), old, applied)) == ["fine", "hours"]
     assert deployed_settings(Settings(), old, applied).worker.pipelines == "other"
@@ -255,9 +255,9 @@ def test_services_leave_out_what_is_paused_or_outdated_and_refuse_what_was_not_a
 
 def test_the_record_keeps_all_values_and_adds_the_workers_generation() -> None:
     rebuild = rebuild_from(3, 9, horizon=Horizon(-5, 7), rules={"few": "d"}, earlier_digests=("e",))
-    stored = pack_deployment(Deployment(2, {"fine": rebuild}, 2, 8))
+    stored = pack_deployment(DeploymentRecord(2, {"fine": rebuild}, 2, 8))
     deployment = unpack_deployment(stored, 4)
-    assert deployment == Deployment(4, {"fine": rebuild}, 2, 8)
+    assert deployment == DeploymentRecord(4, {"fine": rebuild}, 2, 8)
     assert (deployment.generation("fine"), deployment.generation("other")) == (5, 4)
     with pytest.raises(TransportError, match="format 2"):
         unpack_deployment(stored.replace(b'"format":1', b'"format":2'), 0)

@@ -17,7 +17,7 @@ from fluvial.columnar.records import RecordColumns
 from fluvial.correct.replay.plan import ReplayPlan, ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
 from fluvial.correct.replay.recompute import Lateness, overlapping_windows
 from fluvial.correct.replay.run import PartitionReader, RangeReader, ReadBatches, new_replay_state
-from fluvial.correct.replay.sources import ArchivedBatch, ArchiveSource, LogExtent
+from fluvial.log.sources import ArchivedBatch, ArchiveSource, LogExtent
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION

@@ -18,12 +18,12 @@ from fluvial.cli import build_app
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.correct.replay.plan import ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
 from fluvial.correct.replay.recompute import ReplayCounts, overlapping_windows
-from fluvial.correct.replay.records import ReplayError, ReplayRecord, ReplayRecords, hiding_replay
 from fluvial.correct.replay.run import RangeReader, Throttle, partition_groups, unfinished_run
 from fluvial.correct.replay.side_tables import SideTableComparison, side_name
-from fluvial.correct.replay.sources import LogExtent
 from fluvial.correct.replay.writing import RowSpool, check_table_generation, compare_rows, group_keys, primary_key
 from fluvial.errors import TransportError
+from fluvial.log.replays import ReplayError, ReplayRecord, ReplayRecords, hiding_replay
+from fluvial.log.sources import LogExtent
 from fluvial.plan.graph import Catalog
 from fluvial.query import QueryTable
 from fluvial.settings import Settings

@@ -16,7 +16,7 @@ from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.repair import service
 from fluvial.stream_apps.repair.service import RepairHost, RepairService
 from fluvial.stream_apps.repair.slices import Surroundings
-from fluvial.transport.deployment import Deployment, Rebuild
+from fluvial.transport.deployment import DeploymentRecord, Rebuild
 from fluvial.transport.messages import columns_of
 from support.repairs import SteppedWorker
 
@@ -131,7 +131,7 @@ async def test_a_rebuild_repairs_nothing_before_it_has_read_the_former_late_even
 ) -> None:
     stage, count = host.stage, host.stage.partition + 1
     rebuild = Rebuild("", 0, topic=stage.plan.topic, first_offsets=(0,) * count, end_offsets=(end_offset,) * count)
-    stage.rebuilds = StageRebuilds(stage.plan, stage.partition, Deployment(0, {"hours": rebuild}))
+    stage.rebuilds = StageRebuilds(stage.plan, stage.partition, DeploymentRecord(0, {"hours": rebuild}))
     await host.service.repair_all()
     assert host.pending == pending
 

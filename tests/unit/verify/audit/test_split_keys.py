@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from fluvial.columnar.columns import spans_from_strings
-from fluvial.correct.replay.records import DONE, PARTIAL
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Session, Tumbling
+from fluvial.log.replays import DONE, PARTIAL
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.stream_apps.placement import Placement
 from fluvial.transport.partitioner import partition_for

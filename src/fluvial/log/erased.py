@@ -2,10 +2,15 @@
 
 from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
-from fluvial.producers.event_topics import record_key_field
 from fluvial.settings import Settings
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import ErasedOffsets, read_erased
+
+
+def record_key_field(catalog: Catalog, topic: str) -> str | None:
+    """Return the field that is the record key of a declared event topic; None if there is no such field."""
+    declared = catalog.event_topics.get(catalog.kafka.topic(topic))
+    return declared.key if declared else None
 
 
 def erased_for(settings: Settings, catalog: Catalog, pipeline: Pipeline) -> ErasedOffsets:

@@ -13,7 +13,7 @@ from fluvial.cassandra import DRIVER_ERRORS, CassandraError, connected
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.transport.deployment import Deployment, read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 
 READING, WRITING, DONE, REFUSED = "reading", "writing", "done", "refused"
 # A replay across partitions has ended, but could not write windows of split keys that were still open.
@@ -153,7 +153,7 @@ def check_generation(settings: Settings, catalog: Catalog) -> None:
     except (CassandraError, ReplayError) as e:
         log.warning("Cannot check whether generation %d is above those of all replays: %s", generation, e.message)
         return
-    deployment = read_deployment(settings) if any(runs.values()) else Deployment(generation)
+    deployment = read_deployment(settings) if any(runs.values()) else DeploymentRecord(generation)
     hiding = [run for name in pipelines if (run := hiding_replay(runs[name], deployment.generation(name)))]
     if hiding:
         newest = max(hiding, key=lambda run: run.generation - deployment.generation(run.pipeline))

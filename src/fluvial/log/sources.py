@@ -1,4 +1,4 @@
-"""Where a replay reads from: a topic, outside of any consumer group, or the files of ``fluvial archive``."""
+"""Read ranges of offsets again: from a topic, outside of any consumer group, or from the files of ``fluvial archive``."""
 
 import asyncio
 import time
@@ -13,8 +13,8 @@ from confluent_kafka.admin import OffsetSpec
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import Place, archived_bounds, archived_gaps, archived_partitions, first_since, read_archive
 from fluvial.columnar.records import RecordColumns
-from fluvial.correct.replay.records import ReplayError
 from fluvial.errors import TransportError
+from fluvial.log.replays import ReplayError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client, partition_counts
 from fluvial.transport.offsets import list_offsets
@@ -51,12 +51,12 @@ class LogBatch(Protocol):
     def columns(self) -> RecordColumns: ...
 
 
-class ReplaySource(Protocol):
+class LogSource(Protocol):
     """A log of which offset ranges can be read repeatedly. ``name`` identifies it."""
 
     name: str
 
-    async def __aenter__(self) -> "ReplaySource": ...
+    async def __aenter__(self) -> "LogSource": ...
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None: ...
