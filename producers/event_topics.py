@@ -7,9 +7,9 @@ from typing import Any, Literal
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import SHIPPED_TOPICS
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.files.source_files import ImportFileError
 
 Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "unsupported"]
@@ -141,7 +141,7 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     return EventTopic(topic, schema, key, model.event_time if model else "event_time", not_empty, declared is not None)
 
 
-def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[Pipeline, ...]:
+def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[PlannedPipeline, ...]:
     """Return the pipelines whose windows an import can complete: all declared ones.
 
     Raises:

@@ -35,10 +35,10 @@ from fluvial.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import EARLIEST_MS, I64, Spans
 from fluvial.declare.durations import HOUR_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import LabelledCounter, MetricFamily
 from fluvial.errors import PublishError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client
@@ -152,7 +152,12 @@ class CompletionTicks:
 
 
 def completion_ticks(
-    keys: Spans, latest: I64, topic: str, pipelines: Sequence[Pipeline], partitions: int, now_ms: int | None = None
+    keys: Spans,
+    latest: I64,
+    topic: str,
+    pipelines: Sequence[PlannedPipeline],
+    partitions: int,
+    now_ms: int | None = None,
 ) -> CompletionTicks:
     """Return the ticks that complete an import into ``topic``.
 
@@ -162,7 +167,7 @@ def completion_ticks(
     completed = [
         steps
         for steps in (lineage(p, pipelines) for p in pipelines if topic in event_topics_of(p, pipelines))
-        if all(step.closed_by == "import" and step.window.has_history for step in steps)
+        if all(step.closed_by == "import" and step.window.becomes_final for step in steps)
     ]
     per_partition = np.full(partitions, NO_TICK, np.int64)
     if not len(keys):
@@ -202,7 +207,7 @@ async def publish_completion(publisher: Publisher, topic: str, completion: Compl
     return keyed + len(ticks)
 
 
-def closing_instant(times: I64, steps: Sequence[Pipeline]) -> I64:
+def closing_instant(times: I64, steps: Sequence[PlannedPipeline]) -> I64:
     """Return the time that an event topic must reach for the last window of each event to be final in the last step.
 
     ``steps`` are the `lineage` of a pipeline.
@@ -216,7 +221,7 @@ def closing_instant(times: I64, steps: Sequence[Pipeline]) -> I64:
     return instant + (steps[0].stream_join.delay_ms if steps[0].stream_join else 0)
 
 
-def _last_closable(steps: Sequence[Pipeline], now_ms: int) -> int:
+def _last_closable(steps: Sequence[PlannedPipeline], now_ms: int) -> int:
     """Return the greatest event time whose `closing_instant` is not in the future."""
     times = range(EARLIEST_MS, now_ms)
     return EARLIEST_MS - 1 + bisect_right(times, now_ms, key=lambda t: int(closing_instant(np.array([t]), steps)[0]))

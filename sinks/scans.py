@@ -13,7 +13,7 @@ from cassandra import ReadFailure
 from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
-from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
@@ -53,7 +53,7 @@ class TimeSlice:
         return f" WHERE {' AND '.join(conditions)} {limit} ALLOW FILTERING" if conditions else ""
 
 
-def table_lifetimes(pipelines: Iterable[Pipeline], sink: SinkSettings) -> dict[str, Lifetime]:
+def table_lifetimes(pipelines: Iterable[PlannedPipeline], sink: SinkSettings) -> dict[str, Lifetime]:
     """Return the lifetime of the rows of each declared table; its retention is 0 if they do not expire."""
     tables = [(pipeline.table, pipeline.window.length_ms) for pipeline in pipelines]
     tables.append((readings_target(sink.raw_retention_days).table, 0))

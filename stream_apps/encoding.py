@@ -10,8 +10,8 @@ from fluvial.avro.schema import ColumnSpec, DatumWriter
 from fluvial.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
 from fluvial.columnar.records import Column, Spans
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.keys import record_keys
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
@@ -86,7 +86,7 @@ def _encode_copies(
         yield EncodedRecords(rekey.topic, [ProducerRecord(None, None, headers, partition=p) for p in range(partitions)])
 
 
-def encode_deletions(pipeline: Pipeline, encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
+def encode_deletions(pipeline: PlannedPipeline, encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
     """Return the records that delete rows. ``encoder`` is that of the pipeline's result topic.
 
     ``rows`` has the key fields, ``window_start`` and ``window_end`` of the rows, and the ``generation``, ``source_partition``

@@ -7,10 +7,10 @@ from typing import Any
 import numpy as np
 
 from fluvial.columnar.records import Column, Longs, Mask, Spans, take
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
@@ -22,7 +22,7 @@ def seed_name(topic: str) -> str:
     return f"{topic}@archive"
 
 
-def reader_of(rekey: Rekey) -> str:
+def reader_of(rekey: PlannedRekey) -> str:
     """Return the name under which rebuilds of these copies are recorded."""
     return rekey.topic if rekey.selection is None else rekey.selection.name
 
@@ -130,8 +130,8 @@ class StageRebuilds:
         )
 
     def _complete_parts(
-        self, parts: list[tuple[Pipeline, dict[str, Column]]]
-    ) -> list[tuple[Pipeline, dict[str, Column]]]:
+        self, parts: list[tuple[PlannedPipeline, dict[str, Column]]]
+    ) -> list[tuple[PlannedPipeline, dict[str, Column]]]:
         complete = [(pipeline, self._complete_rows(pipeline.name, columns)) for pipeline, columns in parts]
         return [(pipeline, columns) for pipeline, columns in complete if len(columns["window_start"])]
 

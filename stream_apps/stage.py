@@ -7,12 +7,12 @@ from typing import Any, Protocol, TypeVar
 import numpy as np
 
 from fluvial.columnar.records import I64, EventColumns, RecordColumns, RowError, before_offset
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.layout import EVENT, FOREVER, NO_TIME
 from fluvial.engine.snapshots import SnapshotBuffer
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.errors import CheckpointError
 from fluvial.plan.descriptions import describe_pipeline
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.alerts.operator import AlertOperator
 from fluvial.stream_apps.operators.copy.repartition import EventRepartition, RowRepartition
@@ -407,7 +407,7 @@ class PartitionStage:
     def _new_branch(self, head: Operator, followers: list[Follower], repeats: Branch | None = None) -> Branch:
         return Branch(head, followers, self.rebuilds.first_offset(head.name), repeats=repeats)
 
-    def _add_join(self, pipeline: Pipeline) -> JoinOperator:
+    def _add_join(self, pipeline: PlannedPipeline) -> JoinOperator:
         join = JoinOperator(
             pipeline,
             partition=self.partition,
@@ -426,11 +426,11 @@ class PartitionStage:
             return None
         return head.name, {**aggregation.windows.counts, **_conditions(aggregation)}
 
-    def _new_repartition(self, kind: type[_Repartition], rekey: Rekey, event_time: str) -> _Repartition:
+    def _new_repartition(self, kind: type[_Repartition], rekey: PlannedRekey, event_time: str) -> _Repartition:
         generation = self.rebuilds.deployment.generation(reader_of(rekey))
         return kind(rekey, event_time=event_time, partition=self.partition, generation=generation)
 
-    def _new_windows(self, kind: type[_Windows], pipeline: Pipeline) -> _Windows:
+    def _new_windows(self, kind: type[_Windows], pipeline: PlannedPipeline) -> _Windows:
         return kind(
             pipeline,
             self.plan.forwards.get(pipeline.name, ()),

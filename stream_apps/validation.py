@@ -15,9 +15,9 @@ from fluvial.columnar.records import (
     is_null,
     take,
 )
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import EVENT, KEYED_TICK, PARTITION_TICK
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
 
@@ -81,7 +81,7 @@ def validate_records(
     return batch, [first_errors[row] for row in sorted(first_errors)]
 
 
-def reject_invalid_events(pipeline: Pipeline, batch: StageBatch) -> tuple[StageBatch, list[Rejection]]:
+def reject_invalid_events(pipeline: PlannedPipeline, batch: StageBatch) -> tuple[StageBatch, list[Rejection]]:
     """Return a batch without the events that lack a field of the pipeline or have NaN in it, and these events."""
     columns, is_unchecked = batch.events.columns, batch.kind == EVENT
     values = () if pipeline.value is None else (pipeline.value,)

@@ -22,7 +22,6 @@ from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Tumbling
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.layout import CLOSE, ROW, STEP
@@ -30,6 +29,7 @@ from fluvial.engine.snapshots import arrays_of, blocks_of
 from fluvial.engine.tape import Tape
 from fluvial.errors import SchemaError
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
@@ -60,7 +60,7 @@ def compile_declared(catalog: Catalog) -> None:
     compile_writing_kernels()
 
 
-def try_pipelines(catalog: Catalog, pipelines: Collection[Pipeline]) -> None:
+def try_pipelines(catalog: Catalog, pipelines: Collection[PlannedPipeline]) -> None:
     """Run the topics of some pipelines on generated events, to find mistakes in their functions and aggregates. Blocking.
 
     Raises:

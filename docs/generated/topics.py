@@ -8,8 +8,9 @@ from typing import Any
 from fluvial.avro.schema import SCHEMA_DIR, load_schema
 from fluvial.declare.alert_rules import AlertRule, Silence
 from fluvial.declare.durations import format_duration
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Declaration
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 
 from . import NOTE, cell
@@ -94,7 +95,7 @@ def _pipelines(catalog: Catalog) -> Iterator[str]:
             f"`{p.source}`",
             key,
             p.window.describe(),
-            *((p.time, format_duration(p.lateness_ms)) if p.window.has_history else ("–", "–")),
+            *((p.time, format_duration(p.lateness_ms)) if p.window.becomes_final else ("–", "–")),
             _identity(p),
         )
         yield f"| {' | '.join((*cells, ', '.join(p.aggregates), p.table.bucket or 'none'))} |"
@@ -139,6 +140,6 @@ def _full_name(schema: Mapping[str, Any]) -> str:
     return f"{schema['namespace']}.{schema['name']}"
 
 
-def _identity(p: Pipeline) -> str:
+def _identity(p: PlannedPipeline) -> str:
     named = " or ".join(f"`{f}`" for f in p.identity)
     return f"{named} + time" if p.identity and p.identity_has_time else named

@@ -11,11 +11,11 @@ from numpy.typing import NDArray
 from fluvial.columnar.columns import concat_spans, spans_from_strings
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.declare.functions import EventFunction
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.hashing import Interner
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import PipelineError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.lookup.enrichment import filter_unmatched, with_lookup_fields
 
 # numpy's strings all take as much room as the longest one: with long ones, fewer events are handled at a time.
@@ -24,7 +24,7 @@ MOST_BYTES = 64 << 20
 KINDS = {"string": "UTO", "long": "iu", "double": "fiu", "boolean": "b"}
 
 
-def apply_functions(pipeline: Pipeline, batch: StageBatch) -> StageBatch:
+def apply_functions(pipeline: PlannedPipeline, batch: StageBatch) -> StageBatch:
     """Return a batch with the pipeline's computed fields, and with the events that its filter drops as `FILTERED`.
 
     The results of the filters of its aggregates become fields too. Events that a join leaves without a key are filtered as well.
@@ -37,7 +37,7 @@ def apply_functions(pipeline: Pipeline, batch: StageBatch) -> StageBatch:
     return _apply_all(pipeline, batch)
 
 
-def _apply_all(pipeline: Pipeline, batch: StageBatch) -> StageBatch:
+def _apply_all(pipeline: PlannedPipeline, batch: StageBatch) -> StageBatch:
     filters = pipeline.filters
     if pipeline.where is None and not pipeline.computed and not filters:
         return batch
@@ -113,7 +113,7 @@ def _strings(spans: Spans) -> NDArray[np.str_]:
 
 
 def _apply(
-    p: Pipeline, what: str, kind: str, function: EventFunction, columns: Mapping[str, Column], rows: I64, n: int
+    p: PlannedPipeline, what: str, kind: str, function: EventFunction, columns: Mapping[str, Column], rows: I64, n: int
 ) -> Column:
     """Return a function's results for the given rows as a column of n rows, null elsewhere."""
     parts = []

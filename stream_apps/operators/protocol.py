@@ -7,10 +7,10 @@ from typing import Any, Protocol
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns, Spans
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregated, StageBatch
 from fluvial.plan.fingerprints import Fingerprint
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.validation import Rejection
 from fluvial.transport.dead_letters import DeadLetter
 
@@ -29,7 +29,7 @@ class Copies:
         watermark: the time (epoch ms) to announce to every partition of the topic after the records, if there is one.
     """
 
-    rekey: Rekey
+    rekey: PlannedRekey
     partition: int
     generation: int
     columns: Mapping[str, Column]
@@ -40,14 +40,14 @@ class Copies:
 class StageOutput:
     """The output of a batch. Publish all of it before acknowledging the batch or writing a checkpoint that covers it."""
 
-    rows: list[tuple[Pipeline, dict[str, Column]]] = field(default_factory=list)
+    rows: list[tuple[PlannedPipeline, dict[str, Column]]] = field(default_factory=list)
     late: list[tuple[Spans, dict[str, Column]]] = field(default_factory=list)
     dead: list[DeadLetter] = field(default_factory=list)
     rekeyed: list[Copies] = field(default_factory=list)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
     records: int = 0
     # Rows to delete, as `encoding.encode_deletions` takes them.
-    deleted: list[tuple[Pipeline, dict[str, Column]]] = field(default_factory=list)
+    deleted: list[tuple[PlannedPipeline, dict[str, Column]]] = field(default_factory=list)
 
 
 @dataclass(slots=True)

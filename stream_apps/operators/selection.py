@@ -6,9 +6,9 @@ import numpy as np
 
 from fluvial.columnar.records import I64, U8, EventColumns, RecordColumns, RowError
 from fluvial.compiling import kernel
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.validation import Rejection, reject_invalid_events, validate_records
@@ -23,7 +23,7 @@ class Selection:
     partitions, 2] has their offset and index.
     """
 
-    def __init__(self, pipeline: Pipeline, *, generation: int = 0, upstream_partitions: int = 0) -> None:
+    def __init__(self, pipeline: PlannedPipeline, *, generation: int = 0, upstream_partitions: int = 0) -> None:
         self._pipeline = pipeline
         self._generation = generation
         self.newest_copies = np.full((upstream_partitions if pipeline.is_repartitioned else 0, 2), -1, np.int64)

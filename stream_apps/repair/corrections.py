@@ -8,10 +8,10 @@ import numpy as np
 from fluvial.aggregates.named import state_column
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import I64, Column, Longs, Mask, take
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.keys import record_keys
 from fluvial.engine.windows import StageBatch
 from fluvial.log.versions import version_of
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.stream_apps.encoding import (
@@ -42,7 +42,7 @@ class Correction:
         deleted: key, window, generation, source partition and source offset of the rows that must no longer exist.
     """
 
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     rows: Mapping[str, Column]
     deleted: Mapping[str, Column]
 
@@ -61,11 +61,11 @@ class JoinCorrection:
         events: numbered by their offsets, with ``source_partition`` and ``source_offset`` as rows have them.
     """
 
-    rekey: Rekey
+    rekey: PlannedRekey
     events: StageBatch
 
 
-def without_states(pipeline: Pipeline, rows: Mapping[str, Column]) -> dict[str, Column]:
+def without_states(pipeline: PlannedPipeline, rows: Mapping[str, Column]) -> dict[str, Column]:
     """Return the columns of the result schema."""
     states = set(map(state_column, pipeline.named_aggregates))
     return {name: column for name, column in rows.items() if name not in states}
@@ -132,7 +132,7 @@ class CorrectionEncoder:
             if self.sends_previews and rekey.preview_ms:
                 yield from self._encode_previews(rekey, correction)
 
-    def _encode_previews(self, rekey: Rekey, correction: Correction) -> Iterator[Encoded]:
+    def _encode_previews(self, rekey: PlannedRekey, correction: Correction) -> Iterator[Encoded]:
         if len(early := np.flatnonzero(_values(correction.rows, "final") == 0)):
             rows = {name: take(column, early) for name, column in correction.rows.items()}
             partition, generation = (
@@ -144,7 +144,7 @@ class CorrectionEncoder:
             yield EncodedColumns(rekey.topic, record_keys(copies, rekey.key), values)
 
     def _encode_versions(
-        self, rekey: Rekey, rows: StageBatch, is_copied: Mask, constant: Set[str | None]
+        self, rekey: PlannedRekey, rows: StageBatch, is_copied: Mask, constant: Set[str | None]
     ) -> Iterator[Encoded]:
         """Yield the copies of some rows, and retractions. ``constant`` are the fields that all versions of a row share."""
         generation = self.deployment.generation(reader_of(rekey))
@@ -161,7 +161,7 @@ class CorrectionEncoder:
         if is_retracted.any():
             yield self._retractions(rekey, take_batch(rows, np.flatnonzero(is_retracted)))
 
-    def _retractions(self, rekey: Rekey, rows: StageBatch) -> EncodedRecords:
+    def _retractions(self, rekey: PlannedRekey, rows: StageBatch) -> EncodedRecords:
         """Return a record for each row and partition. Fields that do not name the row are blank."""
         count, generation = len(rows), self.deployment.generation(reader_of(rekey))
         key = rekey.row_key if rekey.row_key and rekey.selection is None else ()
@@ -175,7 +175,7 @@ class CorrectionEncoder:
         return EncodedRecords(rekey.topic, records)
 
 
-def _as_events(pipeline: Pipeline, rows: Mapping[str, Column]) -> StageBatch:
+def _as_events(pipeline: PlannedPipeline, rows: Mapping[str, Column]) -> StageBatch:
     """Return rows with their versions. Their offsets number them, so that the index of a copy numbers the row's items."""
     versions = version_of(_values(rows, "generation"), _values(rows, "source_offset"))
     return rows_as_events(pipeline.key, rows, np.arange(len(versions)), longs(versions))

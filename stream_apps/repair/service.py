@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from fluvial.columnar.records import RecordColumns, before_offset
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics import failpoints
 from fluvial.errors import FluvialError, PublishError
 from fluvial.parsing.timestamps import readable_utc
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.windows.repair.state import Settlement
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.jobs import AnyJob, start_recomputation
@@ -40,7 +40,7 @@ class LogBatch(Protocol):
 class RepairLog(Protocol):
     """Where repairs read. Its methods may run concurrently, and raise a `FluvialError` if a server does not answer."""
 
-    async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
+    async def surroundings(self, pipeline: PlannedPipeline, partition: int) -> Surroundings:
         """Return the current ones."""
 
     async def seek(self, topic: str, partition: int, timestamp_ms: int) -> int:

@@ -5,10 +5,10 @@ from dataclasses import replace
 import numpy as np
 
 from fluvial.columnar.records import I64, Longs, Mask
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find, hash_keys
 
@@ -29,7 +29,7 @@ def is_correction(batch: StageBatch, generation: int) -> Mask:
     return has_version
 
 
-def upstream_keys(batch: StageBatch, rekey: Rekey) -> Longs:
+def upstream_keys(batch: StageBatch, rekey: PlannedRekey) -> Longs:
     """Return the hash of the key of each copied row. Copies of version 0.1 only have one if they have the key's fields."""
     stated = batch.events.longs(UPSTREAM_ROW)
     if (stated.valid >= batch.events.ok).all() or rekey.row_key is None or not set(rekey.row_key) <= set(rekey.fields):
@@ -37,7 +37,7 @@ def upstream_keys(batch: StageBatch, rekey: Rekey) -> Longs:
     return Longs(hash_keys(key_spans(batch.events.columns, rekey.row_key)), batch.events.ok)
 
 
-def row_groups(upstream_rows: I64, pipeline: Pipeline) -> I64:
+def row_groups(upstream_rows: I64, pipeline: PlannedPipeline) -> I64:
     """Return the keys under which corrections of these rows are pending.
 
     Each joined event is a row of its own, so a flood of them could not be merged into ranges of time. They form a few groups.
@@ -48,7 +48,7 @@ def row_groups(upstream_rows: I64, pipeline: Pipeline) -> I64:
 class Versions:
     """Collects the corrections in a first pass through the log, to find the newest version of each row in a second one."""
 
-    def __init__(self, rekey: Rekey, generation: int) -> None:
+    def __init__(self, rekey: PlannedRekey, generation: int) -> None:
         self._rekey = rekey
         self._generation = generation
         # int64[4, n]: row, version, item and offset.

@@ -209,5 +209,5 @@ def table_differences(pipeline: Pipeline, rows: Iterable[Row], expected: Sequenc
     """Compare a table, all of whose windows have closed, with its rows from `expected_tables`."""
     lists = [name for name, value in expected[0].items() if isinstance(value, list)]
     stored = [{**row, **{name: list(row[name] or ()) for name in lists}} for row in rows]
-    final = [{**row, "final": pipeline.window.has_history} for row in expected]
+    final = [{**row, "final": pipeline.window.becomes_final} for row in expected]
     return [f"{pipeline.name}: {line}" for line in differences(pipeline.key, stored, final)]

@@ -22,11 +22,11 @@ from fluvial.columnar.columns import longs, spans_from_strings
 from fluvial.columnar.records import Column, Spans
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, AlertRule, Silence, ZScore
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.hashing import joined
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime, readable_utc
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable, TimeRange, describe_table, parse_key, plan, read
 from fluvial.query.tables import all_series
 from fluvial.settings import Settings
@@ -113,7 +113,7 @@ def check_alerts(
         yield _check(session, keyspace, rule, pipelines[rule.pipeline], span)
 
 
-def _check(session: Any, keyspace: str, rule: AlertRule, pipeline: Pipeline, span: TimeRange) -> RuleCheck:
+def _check(session: Any, keyspace: str, rule: AlertRule, pipeline: PlannedPipeline, span: TimeRange) -> RuleCheck:
     table = describe_table(session, keyspace, pipeline.table.name)
     evaluated, of_key, recomputed = 0, dict[str, _SeriesOrigin](), dict[tuple[str, int], AlertChange]()
     begin, end = ms_from_datetime(span.begin), ms_from_datetime(span.end)
@@ -165,7 +165,7 @@ def _differences(expected: _Alerts, stored: _Alerts, of_key: Mapping[str, _Serie
     return differences
 
 
-def _first_correctable(rule: AlertRule, pipeline: Pipeline) -> float:
+def _first_correctable(rule: AlertRule, pipeline: PlannedPipeline) -> float:
     """Return the time (epoch ms) from which the table still has the rows on which an alert depends."""
     if not pipeline.table.retention_days:
         return -math.inf
@@ -180,7 +180,7 @@ def _alerts(session: Any, keyspace: str, rule: AlertRule, span: TimeRange) -> di
 
 
 def _rows(
-    session: Any, table: QueryTable, rule: AlertRule, pipeline: Pipeline, key: Sequence[str], span: TimeRange
+    session: Any, table: QueryTable, rule: AlertRule, pipeline: PlannedPipeline, key: Sequence[str], span: TimeRange
 ) -> tuple[list[AlertRow], _SeriesOrigin]:
     """Return the final rows of one series that match the rule, ordered by window."""
     provenance = ("source_offset", "generation", "source_partition")

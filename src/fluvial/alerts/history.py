@@ -16,9 +16,9 @@ from fluvial.alerts.stored import TABLE
 from fluvial.cassandra import close, connect
 from fluvial.declare.alert_rules import ALERTS_TOPIC, AlertRule
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import NO_TIME
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import TimeRange, describe_table, key_text, plan, read_batches
 from fluvial.query.plan import MAX_READS
 from fluvial.query.tables import all_series
@@ -53,7 +53,7 @@ class StoredHistory:
         if "_session" in vars(self):
             close(self._session)
 
-    async def wait_until_written(self, pipeline: Pipeline) -> None:
+    async def wait_until_written(self, pipeline: PlannedPipeline) -> None:
         """Wait until the sinks have committed the current records of a pipeline's result topic, and of the alerts.
 
         Raises:
@@ -68,7 +68,9 @@ class StoredHistory:
                 return
             await asyncio.sleep(POLL_SECONDS)
 
-    def final_rows(self, pipeline: Pipeline, column: str, key: Sequence[str], begin: int, end: int) -> StoredRows:
+    def final_rows(
+        self, pipeline: PlannedPipeline, column: str, key: Sequence[str], begin: int, end: int
+    ) -> StoredRows:
         """Return the rows of a key that start in a range.
 
         Raises:
@@ -87,7 +89,7 @@ class StoredHistory:
             parts.append(StoredRows(start, stop, rows[column].to_numpy().astype(np.float64)))
         return StoredRows(*(np.concatenate(arrays) for arrays in zip(*parts, strict=True)))
 
-    def first_start(self, pipeline: Pipeline, key: Sequence[str]) -> int | None:
+    def first_start(self, pipeline: PlannedPipeline, key: Sequence[str]) -> int | None:
         """Return the start of the hour of a key's first row, from the catalogue of series.
 
         Raises:
@@ -136,6 +138,6 @@ def stored_alert_rows(alerts: Sequence[Mapping[str, Any]]) -> AlertRows:
     return rows
 
 
-def _series(pipeline: Pipeline, key: Sequence[str]) -> list[str]:
+def _series(pipeline: PlannedPipeline, key: Sequence[str]) -> list[str]:
     """Return the parts of a key that are in the table's partition key."""
     return [key[pipeline.key.index(name)] for name in pipeline.table.partition_key]

@@ -5,8 +5,8 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 
 NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "rule"]
 
@@ -30,7 +30,7 @@ class GraphNode(BaseModel):
     reads: list[str] = Field([], description="the topics in which workers or copiers can be behind with it")
 
 
-def describe_graph(catalog: Catalog, pipelines: Sequence[Pipeline]) -> list[GraphNode]:
+def describe_graph(catalog: Catalog, pipelines: Sequence[PlannedPipeline]) -> list[GraphNode]:
     """Return the nodes of some of a catalog's pipelines, of what they read, and of their alert rules."""
     nodes = {node.id: node for pipeline in pipelines for node in _nodes_of(pipeline, catalog)}
     rules = [
@@ -48,7 +48,7 @@ def describe_graph(catalog: Catalog, pipelines: Sequence[Pipeline]) -> list[Grap
     return [*nodes.values(), *rules]
 
 
-def _nodes_of(pipeline: Pipeline, catalog: Catalog) -> Iterator[GraphNode]:
+def _nodes_of(pipeline: PlannedPipeline, catalog: Catalog) -> Iterator[GraphNode]:
     """Yield the node of a pipeline, after those of its inputs that are no pipelines. Topics are the ids of their nodes."""
     source = pipeline.rekey.source if pipeline.rekey else pipeline.source
     inputs = [GraphInput(node=source, is_repartitioned=pipeline.rekey is not None)]

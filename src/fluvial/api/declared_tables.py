@@ -23,9 +23,9 @@ from fluvial.aggregates import (
     Top,
 )
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import AlignedWindow, Calendar, Session
+from fluvial.declare.windows import AlignedWindow
 from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import lineage
 
 Role = Literal["count", "amount", "mean", "least", "greatest", "value", "ranking", "other"]
@@ -78,7 +78,9 @@ RAW_READINGS = DeclaredTable(
 )
 
 
-def describe_declared_tables(pipelines: Sequence[Pipeline], device_tables: Collection[str]) -> list[DeclaredTable]:
+def describe_declared_tables(
+    pipelines: Sequence[PlannedPipeline], device_tables: Collection[str]
+) -> list[DeclaredTable]:
     """Return the tables of planned pipelines, in their order."""
     families = _rollup_families(pipelines)
     return [
@@ -86,8 +88,8 @@ def describe_declared_tables(pipelines: Sequence[Pipeline], device_tables: Colle
             name=pipeline.name,
             window=_window_kind(pipeline),
             window_text=pipeline.window.describe(),
-            step_ms=pipeline.window.step_ms if isinstance(pipeline.window, AlignedWindow) else None,
-            zone=pipeline.window.zone if isinstance(pipeline.window, Calendar) else None,
+            step_ms=pipeline.window.step_ms if pipeline.window.is_aligned else None,
+            zone=pipeline.window.time_zone,
             retention_ms=pipeline.table.retention_days * DAY_MS or None,
             fields=list(pipeline.key),
             parts=list(pipeline.table.clustering),
@@ -100,14 +102,14 @@ def describe_declared_tables(pipelines: Sequence[Pipeline], device_tables: Colle
     ]
 
 
-def _window_kind(pipeline: Pipeline) -> WindowKind:
+def _window_kind(pipeline: PlannedPipeline) -> WindowKind:
     window = pipeline.window
     if isinstance(window, AlignedWindow):
         return "tiling" if window.windows_per_instant == 1 else "overlapping"
-    return "session" if isinstance(window, Session) else "latest"
+    return "session" if window.is_merging else "latest"
 
 
-def _describe_columns(pipeline: Pipeline, pipelines: Sequence[Pipeline]) -> Iterator[DeclaredColumn]:
+def _describe_columns(pipeline: PlannedPipeline, pipelines: Sequence[PlannedPipeline]) -> Iterator[DeclaredColumn]:
     for name, aggregate in pipeline.named_aggregates.items():
         role = next((role for kinds, role in _ROLES if isinstance(aggregate, kinds)), "other")
         if isinstance(pipeline.aggregates, tuple) and name in (
@@ -126,16 +128,16 @@ def _describe_columns(pipeline: Pipeline, pipelines: Sequence[Pipeline]) -> Iter
         )
 
 
-def _items_table(ranking: Pipeline, field: str, pipelines: Sequence[Pipeline]) -> str | None:
+def _items_table(ranking: PlannedPipeline, field: str, pipelines: Sequence[PlannedPipeline]) -> str | None:
     """Return a table with a series for each item: the first one upstream, or else one of the same events."""
     siblings = [other for other in pipelines if _input_of(other) == _input_of(ranking)]
     candidates = [*lineage(ranking, pipelines), *siblings]
     return next((other.name for other in candidates if {*other.table.partition_key} == {*ranking.key, field}), None)
 
 
-def _rollup_families(pipelines: Sequence[Pipeline]) -> dict[str, list[Pipeline]]:
+def _rollup_families(pipelines: Sequence[PlannedPipeline]) -> dict[str, list[PlannedPipeline]]:
     """Return for each pipeline with tiling windows those that can take its place in a chart, finest first."""
-    families: list[list[Pipeline]] = []
+    families: list[list[PlannedPipeline]] = []
     for pipeline in sorted((p for p in pipelines if _window_kind(p) == "tiling"), key=lambda p: p.window.step_ms):
         for family in families:
             is_coarser = pipeline.window.step_ms > family[-1].window.step_ms
@@ -147,7 +149,7 @@ def _rollup_families(pipelines: Sequence[Pipeline]) -> dict[str, list[Pipeline]]
     return {member.name: family for family in families for member in family}
 
 
-def _continues(fine: Pipeline, coarse: Pipeline) -> bool:
+def _continues(fine: PlannedPipeline, coarse: PlannedPipeline) -> bool:
     """Return whether two pipelines have the same series, and their columns of the same name mean the same."""
     ours, theirs = _selection_of(fine).named_aggregates, _selection_of(coarse).named_aggregates
     shared = ours.keys() & theirs.keys()
@@ -171,29 +173,29 @@ def _combines(rollup: Aggregate, column: str, aggregate: Aggregate) -> bool:
     return rollup.field == column and rollup.where is None and (adds_up or is_same_kind)
 
 
-def _has_latest_of(latest: Pipeline, pipeline: Pipeline, pipelines: Sequence[Pipeline]) -> bool:
+def _has_latest_of(latest: PlannedPipeline, pipeline: PlannedPipeline, pipelines: Sequence[PlannedPipeline]) -> bool:
     return (
-        pipeline.window.has_history
-        and not latest.window.has_history
+        pipeline.window.has_time_bucket
+        and latest.window.keeps_only_newest
         and _series_of(latest) == _series_of(pipeline)
         and _input_of(lineage(latest, pipelines)[0]) == _input_of(lineage(pipeline, pipelines)[0])
     )
 
 
-def _series_of(pipeline: Pipeline) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _series_of(pipeline: PlannedPipeline) -> tuple[tuple[str, ...], tuple[str, ...]]:
     return tuple(pipeline.table.partition_key), tuple(pipeline.table.clustering)
 
 
-def _selection_of(pipeline: Pipeline) -> Pipeline:
+def _selection_of(pipeline: PlannedPipeline) -> PlannedPipeline:
     """Return a pipeline as it was before the planner moved its filters to a repartition."""
     return (pipeline.rekey and pipeline.rekey.selection) or pipeline
 
 
-def _digest_selection(pipeline: Pipeline) -> str:
+def _digest_selection(pipeline: PlannedPipeline) -> str:
     selection = _selection_of(pipeline)
     return digest_of((selection.where, selection.computed, selection.explode, selection.join))
 
 
-def _input_of(pipeline: Pipeline) -> str:
+def _input_of(pipeline: PlannedPipeline) -> str:
     """Return the topic that a pipeline is declared to read, apart from repartitions by the planner."""
     return _selection_of(pipeline).source

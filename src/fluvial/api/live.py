@@ -25,10 +25,10 @@ from fluvial.archive.events import field_array, field_type
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource
 from fluvial.columnar.records import EventColumns, Longs, RecordColumns, take
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import TransportError
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import key_text
 from fluvial.query.plan import limited
 from fluvial.settings import KafkaSettings
@@ -495,7 +495,7 @@ class _TopicReader:
 class LiveRowEncoder:
     """Converts fetched results to rows as JSON. Records that are not rows are skipped."""
 
-    def __init__(self, pipeline: Pipeline, schema: Mapping[str, Any], decoder: Decoder) -> None:
+    def __init__(self, pipeline: PlannedPipeline, schema: Mapping[str, Any], decoder: Decoder) -> None:
         self._decoder = decoder
         self._fields = {f["name"]: f["type"] for f in schema["fields"]}
         self._key = pipeline.table.partition_key

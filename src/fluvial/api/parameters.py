@@ -22,7 +22,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from fluvial.api.formats import Format
 from fluvial.api.problems import ApiError
 from fluvial.declare.calendars import load_zone
-from fluvial.declare.windows import Calendar, Window
+from fluvial.declare.windows import Window
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import parse_time
 from fluvial.query import QueryError, TimeRange, iso, parse_key
@@ -251,7 +251,7 @@ def rows_request(
         )  # fmt: skip
     if parameters.max_age is not None and parameters.fill is None:
         raise ApiError("bad-parameter", "max_age has no effect without fill", where="max_age", hint="add fill=previous")
-    zone = parameters.zone if parameters.zone is not None or not isinstance(window, Calendar) else window.zone
+    zone = parameters.zone if parameters.zone is not None or window is None else window.time_zone
     return RowsRequest(
         parameters.table,
         keys(parameters.key, limits.keys),

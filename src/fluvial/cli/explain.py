@@ -7,9 +7,9 @@ import typer
 from fluvial.cli.options import TextOrJsonOption
 
 if TYPE_CHECKING:
-    from fluvial.declare.pipelines import Pipeline
     from fluvial.declare.topics import Topic
     from fluvial.plan.graph import Catalog
+    from fluvial.plan.planned import PlannedPipeline
 
 
 def register(app: typer.Typer) -> None:
@@ -44,7 +44,7 @@ def explain(
     )
 
 
-def describe_graph(catalog: "Catalog", pipelines: "tuple[Pipeline, ...]") -> list[dict[str, Any]]:
+def describe_graph(catalog: "Catalog", pipelines: "tuple[PlannedPipeline, ...]") -> list[dict[str, Any]]:
     """Return the event topics that the pipelines read, each with a tree of its readers, as plain values."""
 
     def readers(topic: str) -> list[dict[str, Any]]:
@@ -84,7 +84,7 @@ def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
     }
 
 
-def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, Any]:
+def _describe_pipeline(catalog: "Catalog", pipeline: "PlannedPipeline") -> dict[str, Any]:
     from fluvial.provision.tables import table_spec
 
     rekey = pipeline.rekey
@@ -102,7 +102,7 @@ def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, An
         "key": list(pipeline.key),
         "window": pipeline.window.describe(),
         "time": pipeline.time,
-        "lateness_ms": pipeline.lateness_ms if pipeline.window.has_history else None,
+        "lateness_ms": pipeline.lateness_ms if pipeline.window.becomes_final else None,
         "previews_ms": rekey.preview_ms if rekey and rekey.row_key is not None and not rekey.join else None,
         "identity": _describe_identity(pipeline),
         "aggregates": list(pipeline.aggregates),
@@ -116,7 +116,7 @@ def _describe_pipeline(catalog: "Catalog", pipeline: "Pipeline") -> dict[str, An
     }
 
 
-def _describe_left_out(pipeline: "Pipeline") -> list[str]:
+def _describe_left_out(pipeline: "PlannedPipeline") -> list[str]:
     if (join := pipeline.stream_join) is None:
         return []
     earlier = "" if join.before_ms else ", even 1 ms before their left event (see before=)"
@@ -126,7 +126,7 @@ def _describe_left_out(pipeline: "Pipeline") -> list[str]:
     ]
 
 
-def _describe_identity(pipeline: "Pipeline") -> list[str]:
+def _describe_identity(pipeline: "PlannedPipeline") -> list[str]:
     if not pipeline.identity:
         return []
     time = [pipeline.event_time] if pipeline.identity_has_time else []

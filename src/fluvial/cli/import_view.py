@@ -36,7 +36,7 @@ def suggestion_text(command: Sequence[str], suggestions: Sequence["Suggestion"])
 def late_event_lines(catalog: "Catalog", topic: str) -> Iterator[str]:
     """Yield a note if pipelines of a topic would leave out imported events whose windows are closed."""
     readers = [p for p in catalog.pipelines if topic in event_topics_of(p, catalog.pipelines)]
-    if dropping := [p.name for p in readers if p.window.has_history and not p.is_repaired]:
+    if dropping := [p.name for p in readers if p.window.becomes_final and not p.is_repaired]:
         yield f"Note: late events are dropped by {', '.join(dropping)}. `fluvial ledger` counts them, `fluvial replay` adds them."
 
 

@@ -177,7 +177,7 @@ def _show_summary(summary: "ReplaySummary", dry: bool) -> None:
         for key in s.kept_keys:
             typer.echo(f"                  {key}")
     # Latest rows keep the worker's generation.
-    written = f"Generation {s.generation}" if s.plan.pipeline.window.has_history else "The result"
+    written = "The result" if s.plan.pipeline.window.keeps_only_newest else f"Generation {s.generation}"
     if dry:
         typer.echo("Nothing was written.")
     elif s.in_table is False:

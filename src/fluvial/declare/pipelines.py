@@ -19,7 +19,7 @@ from fluvial.declare.joins import Join, PlannedJoin
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
 from fluvial.declare.topics import REPARTITION_SUFFIX, Names, Topic, field_names
-from fluvial.declare.windows import AlignedWindow, Session, Window
+from fluvial.declare.windows import Window
 from fluvial.errors import PipelineError
 from fluvial.parsing.arguments import CheckedArguments, require_type
 
@@ -287,7 +287,7 @@ class Pipeline(metaclass=CheckedArguments):
         Ordered aggregates keep the readings of that time, so long windows need a limit (R64).
         """
         window = self.window
-        is_long = isinstance(window, AlignedWindow) and window.windows_per_instant == 1 and window.step_ms > 2 * DAY_MS
+        is_long = window.is_tiled and window.step_ms > 2 * DAY_MS
         return DAY_MS + self.lateness_ms if is_long and self.named_aggregates.ordered() else 0
 
     @property
@@ -298,7 +298,7 @@ class Pipeline(metaclass=CheckedArguments):
     @property
     def is_repaired(self) -> bool:
         """Whether its rows are recomputed after late events. With `Latest`, no event is late."""
-        return self.late == "repair" and self.window.has_history
+        return self.late == "repair" and self.window.is_repairable
 
     @property
     def filters(self) -> dict[str, EventFunction]:
@@ -350,7 +350,7 @@ class Pipeline(metaclass=CheckedArguments):
         self._check_identity_limit()
         self._check_aggregates()
         self._check_functions()
-        if not self.window.has_history:
+        if self.window.keeps_only_newest:
             self._check_latest()
 
     def _normalise(self) -> None:
@@ -432,7 +432,7 @@ class Pipeline(metaclass=CheckedArguments):
             )
         if self.lateness_ms < 0 or self.early_ms < 0:
             self._refuse("lateness_ms and early_ms must not be negative")
-        if isinstance(self.window, Session) and self.top:
+        if self.window.is_merging and self.top:
             self._refuse('session windows have no top in the short form; name it: aggregates={"top": Top(…)}')
         if self.idle_timeout_ms < self.window.length_ms + self.lateness_ms:
             self._refuse("idle_timeout_ms must be at least the window's size plus the lateness")
@@ -440,8 +440,9 @@ class Pipeline(metaclass=CheckedArguments):
     def _check_identity_limit(self) -> None:
         if self.identity_ms < 0:
             self._refuse("identity_ms must not be negative")
-        is_tumbling = isinstance(self.window, AlignedWindow) and self.window.windows_per_instant == 1
-        if self.identity_ms and not (is_tumbling and self.identity_has_time and self.identity != UPSTREAM_IDENTITY):
+        if self.identity_ms and not (
+            self.window.is_tiled and self.identity_has_time and self.identity != UPSTREAM_IDENTITY
+        ):
             self._refuse("identity_ms needs tumbling or calendar windows, and an identity that has the event time")
 
     def _check_aggregates(self) -> None:
@@ -452,7 +453,7 @@ class Pipeline(metaclass=CheckedArguments):
                         f"pipeline {self.name}: {name} belongs to the short form of aggregates",
                         hint=f"remove {name}: each aggregate names its own field",
                     )
-            if isinstance(self.window, Session) and self.aggregates.merged_columns():
+            if self.window.is_merging and self.aggregates.merged_columns():
                 raise PipelineError(
                     f"pipeline {self.name}: a session cannot merge the states of {self.aggregates.merged_columns()[0]}",
                     hint="read the events instead of the rows, or use other windows",

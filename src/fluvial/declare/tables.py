@@ -84,17 +84,17 @@ class DerivedTable(Table):
 
 
 def fit_table(table: Table, window: Window) -> Table:
-    """Return a declared table, without the default bucket if its rows have no history.
+    """Return a declared table, without the default bucket if its window has none.
 
     Raises:
         PipelineError: its bucket does not fit the window.
     """
-    if not window.has_history and is_default(table.bucket):
+    if not window.has_time_bucket and is_default(table.bucket):
         return replace(table, bucket=None)
-    if window.has_history == (table.bucket is None):
+    if window.has_time_bucket == (table.bucket is None):
         raise PipelineError(
             f"table {table.name}: bucket={table.bucket!r} does not fit the window {window!r}",
-            hint='use "day" or "month"' if window.has_history else "remove bucket: the table has one row per key",
+            hint='use "day" or "month"' if window.has_time_bucket else "remove bucket: the table has one row per key",
         )
     return table
 
@@ -105,7 +105,7 @@ def derive_table(name: str, key: tuple[str, ...], window: Window) -> Table:
     Raises:
         PipelineError: even a day has too many windows for one partition.
     """
-    if not window.has_history:
+    if not window.has_time_bucket:
         return DerivedTable(name, key, None)
     windows_per_day = DAY_MS // window.step_ms
     if windows_per_day > MAX_PARTITION_ROWS:

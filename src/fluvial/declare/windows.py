@@ -55,12 +55,37 @@ class Window(metaclass=CheckedArguments):
     """A kind of window. Everything outside the engine and the oracle computes with windows through these methods.
 
     Attributes:
-        has_history: whether a key has a row per window, which becomes final. Otherwise each row replaces the key's last one.
+        has_time_bucket: the primary key of its table has a time bucket and ``window_start``. Otherwise a key has one row.
+        becomes_final: the watermark closes a window. Only then can events be late, and rollups and rules read its row.
+        is_repairable: a row can be corrected by recomputing a bounded range of event time.
+        keeps_only_newest: a row describes the newest event of its key, instead of all events of a window.
+        is_aligned: all keys have the same windows, whose bounds do not depend on events.
+        is_merging: an event can extend a window or connect two, so a window has no greatest length.
     """
 
     __slots__ = ()
 
-    has_history: ClassVar[bool] = True
+    has_time_bucket: ClassVar[bool] = True
+    becomes_final: ClassVar[bool] = True
+    is_repairable: ClassVar[bool] = True
+    keeps_only_newest: ClassVar[bool] = False
+    is_aligned: ClassVar[bool] = False
+    is_merging: ClassVar[bool] = False
+
+    @property
+    def is_tiled(self) -> bool:
+        """Whether the windows are aligned, and each instant is in exactly one."""
+        return self.is_aligned and self.grid.size == self.grid.hop
+
+    @property
+    def merge_gap_ms(self) -> int:
+        """The greatest distance at which an event extends a window; 0 if windows do not merge."""
+        return self.length_ms if self.is_merging else 0
+
+    @property
+    def time_zone(self) -> str | None:
+        """The zone whose clock changes the windows follow, if any."""
+        return None
 
     @property
     @abstractmethod
@@ -119,6 +144,8 @@ class AlignedWindow(Window):
     """Windows that are the same for all keys. A subclass states its `grid`, from which all arithmetic follows."""
 
     __slots__ = ()
+
+    is_aligned = True
 
     _argument_hints: ClassVar[Mapping[str, str]] = dict.fromkeys(
         ("zone", "time_zone", "timezone", "tz"), f'only Calendar("day", zone) follows clock changes; {_LOCAL_SHIFTS}'
@@ -296,6 +323,11 @@ class Calendar(AlignedWindow):
         return self._grid
 
     @property
+    def time_zone(self) -> str:
+        """Its zone."""
+        return self.zone
+
+    @property
     def default_early_ms(self) -> int:
         """A minute for days, up to an hour for years."""
         return _CALENDAR_EARLY_MS[self.unit]
@@ -310,6 +342,8 @@ class Session(Window):
     """A period of activity: events of a key that are at most ``gap_ms`` apart. It ends ``gap_ms`` after the last one."""
 
     gap_ms: int
+
+    is_merging = True
 
     if TYPE_CHECKING:
 
@@ -341,7 +375,10 @@ class Session(Window):
 class Latest(Window):
     """One row per key: its newest event, by event time and then offset. The window is that event's millisecond."""
 
-    has_history: ClassVar[bool] = False
+    has_time_bucket = False
+    becomes_final = False
+    is_repairable = False
+    keeps_only_newest = True
 
     @property
     def length_ms(self) -> int:

@@ -7,7 +7,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.fold import WindowArrays, emit_early, fold, rebuild_table
 from fluvial.engine.layout import (
@@ -42,6 +41,7 @@ from fluvial.engine.rows import Rows
 from fluvial.engine.sets import place_sets, take_sets
 from fluvial.engine.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
+from fluvial.plan.planned import PlannedPipeline
 
 FEWEST_WINDOWS, FEWEST_ENDS = 256, 64
 
@@ -51,7 +51,9 @@ class AlignedWindows(ClosingWindows):
 
     arrays: WindowArrays
 
-    def __init__(self, pipeline: Pipeline, *, upstream_partitions: int = 0, exported: Iterable[str] = ()) -> None:
+    def __init__(
+        self, pipeline: PlannedPipeline, *, upstream_partitions: int = 0, exported: Iterable[str] = ()
+    ) -> None:
         super().__init__(pipeline, upstream_partitions=upstream_partitions, exported=exported)
         self._cover = self.config.cover
         n = max(FEWEST_WINDOWS, 4 * self._cover)

@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, Column, take
 from fluvial.compiling import inlined, kernel, non_negative, prefetch
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators.base import Extent
 from fluvial.engine.clock import advance
 from fluvial.engine.hashing import mix
@@ -41,6 +40,7 @@ from fluvial.engine.open_windows import OpenWindows, new_clocks
 from fluvial.engine.rows import Late, Rows
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
+from fluvial.plan.planned import PlannedPipeline
 
 # `published`: the rows of all events before this offset are published. `changed`: how many keys the batch has changed.
 LATEST_STATE = fields(
@@ -71,7 +71,9 @@ class LatestEvents(OpenWindows):
 
     arrays: LatestArrays
 
-    def __init__(self, pipeline: Pipeline, *, upstream_partitions: int = 0, exported: Iterable[str] = ()) -> None:
+    def __init__(
+        self, pipeline: PlannedPipeline, *, upstream_partitions: int = 0, exported: Iterable[str] = ()
+    ) -> None:
         super().__init__(pipeline, upstream_partitions=upstream_partitions, exported=exported)
         self._fields = pipeline.named_aggregates.fields()
         self._input_names = list(self.accumulators.word_types())

@@ -8,7 +8,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, Column
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.accumulators.ordered import Readings
@@ -35,6 +34,7 @@ from fluvial.engine.layout import (
 )
 from fluvial.engine.rows import Late, Rows, concat_rows
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
+from fluvial.plan.planned import PlannedPipeline
 
 # The output of one call of the main loop. It fits a usual batch: each further call runs all aggregates once more, and
 # repeats early rows that one call would have replaced.
@@ -53,7 +53,7 @@ class OpenWindows(ABC):
     # state: Table, upstream_times: I64, keys: Table, record_keys: I64, windows: Table, free: I64
     arrays: Any
 
-    def __init__(self, pipeline: Pipeline, *, upstream_partitions: int, exported: Iterable[str]) -> None:
+    def __init__(self, pipeline: PlannedPipeline, *, upstream_partitions: int, exported: Iterable[str]) -> None:
         self.config = new_config(pipeline, upstream_partitions=upstream_partitions)
         self._window = pipeline.window
         size, hop = self.config.size, self.config.hop
@@ -255,7 +255,7 @@ class ClosingWindows(OpenWindows):
     def _make_room(self, need: int) -> None: ...
 
 
-def new_config(pipeline: Pipeline, *, upstream_partitions: int = 0) -> Config:
+def new_config(pipeline: PlannedPipeline, *, upstream_partitions: int = 0) -> Config:
     """Return what compiled code needs to know of a pipeline."""
     size, hop, *_ = pipeline.window.grid
     return Config(

@@ -7,7 +7,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.accumulators.ordered import Readings
 from fluvial.engine.layout import (
@@ -45,6 +44,7 @@ from fluvial.engine.sessions import (
 )
 from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, store_table
 from fluvial.engine.tape import Tape
+from fluvial.plan.planned import PlannedPipeline
 
 FEWEST_SESSIONS, FEWEST_EVENTS, FEWEST_IDENTITIES, FEWEST_STEPS = 256, 1024, 1 << 12, 1 << 15
 
@@ -54,7 +54,9 @@ class SessionWindows(ClosingWindows):
 
     arrays: SessionArrays
 
-    def __init__(self, pipeline: Pipeline, *, upstream_partitions: int = 0, exported: Iterable[str] = ()) -> None:
+    def __init__(
+        self, pipeline: PlannedPipeline, *, upstream_partitions: int = 0, exported: Iterable[str] = ()
+    ) -> None:
         super().__init__(pipeline, upstream_partitions=upstream_partitions, exported=exported)
         self._out = new_output(OUT_ROWS, FEWEST_STEPS)
         self._input_names = list(self.accumulators.word_types())

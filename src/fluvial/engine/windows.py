@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 
 from fluvial.aggregates.named import state_column
 from fluvial.columnar.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spans, is_null
-from fluvial.declare.pipelines import UPSTREAM_IDENTITY, Pipeline
+from fluvial.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.declare.windows import Latest, Session, Window
 from fluvial.engine.aligned_windows import AlignedWindows
 from fluvial.engine.changed_keys import ChangeTimer, KeyChanges
@@ -39,6 +39,7 @@ from fluvial.engine.rows import Late, Rows
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
 from fluvial.errors import PipelineError
+from fluvial.plan.planned import PlannedPipeline
 
 # Multiplying by an odd number loses no bits.
 _ODD = np.int64(0x2545F4914F6CDD1D)
@@ -96,7 +97,7 @@ class Aggregated(NamedTuple):
     deleted: dict[str, Column] | None = None
 
 
-def stored_keys(pipeline: Pipeline, state: Mapping[str, NDArray[Any]]) -> tuple[list[Spans], I64]:
+def stored_keys(pipeline: PlannedPipeline, state: Mapping[str, NDArray[Any]]) -> tuple[list[Spans], I64]:
     """Return the fields of all keys in the state of an `Aggregation`, and the event time of each.
 
     The time is `NO_TIME` unless keys have their own. Only the arrays of keys and clocks are needed.
@@ -120,7 +121,7 @@ class Aggregation:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: PlannedPipeline,
         *,
         partition: int,
         generation: int = 0,
@@ -141,7 +142,7 @@ class Aggregation:
         kind = _ENGINES.get(type(pipeline.window), AlignedWindows)
         self.windows: OpenWindows = kind(pipeline, upstream_partitions=upstream_partitions, exported=exported)
         self._pending = PendingWindows() if pipeline.early_ms and kind is AlignedWindows else None
-        self._can_be_partly_late = isinstance(pipeline.window, Session) or self.windows.config.cover > 1
+        self._can_be_partly_late = pipeline.window.is_merging or self.windows.config.cover > 1
         self._has_early_sessions = kind is SessionWindows and pipeline.early_ms > 0
         self._tracks_changes = tracks_changes or self._has_early_sessions
         self.changes, self._moved_starts = KeyChanges(), KeyChanges()
@@ -271,7 +272,7 @@ class Aggregation:
         windows = self.windows.arrays.windows
         is_open = windows["key"] >= 0
         # A session ends like a new one of its last event.
-        starts = windows["last" if isinstance(self.pipeline.window, Session) else "start"][is_open]
+        starts = windows["last" if self.pipeline.window.is_merging else "start"][is_open]
         return windows["key"][is_open], self.pipeline.window.end_of(starts)
 
     def record_key_ids(self) -> I64:
@@ -306,7 +307,7 @@ class Aggregation:
     def can_forget_keys(self) -> bool:
         """Whether a key without open windows has no state, so that its rows are the same if it returns as a new key (R39)."""
         p = self.pipeline
-        return p.time == "partition" and p.window.has_history and not p.named_aggregates.ordered()
+        return p.time == "partition" and p.window.becomes_final and not p.named_aggregates.ordered()
 
     def forget_keys(self) -> bool:
         """Drop the keys without open windows if they are many, and return whether it did. Needs `can_forget_keys`.

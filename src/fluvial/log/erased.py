@@ -1,7 +1,7 @@
 """The erased records that a recomputation ignores."""
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import ErasedOffsets, read_erased
@@ -13,7 +13,7 @@ def record_key_field(catalog: Catalog, topic: str) -> str | None:
     return declared.key if declared else None
 
 
-def erased_for(settings: Settings, catalog: Catalog, pipeline: Pipeline) -> ErasedOffsets:
+def erased_for(settings: Settings, catalog: Catalog, pipeline: PlannedPipeline) -> ErasedOffsets:
     """Return the records to ignore. Totals of many ids keep erased events until their generation is raised. Blocking.
 
     Raises:

@@ -9,8 +9,8 @@ from dataclasses import replace
 
 from fluvial.avro.schema import SchemaSource
 from fluvial.declare.lookups import starts_topic
-from fluvial.declare.pipelines import Pipeline
 from fluvial.lookups.log import LookupLog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.operators.lookup.enrichment import Lookups
 from fluvial.transport.admin import partition_counts
@@ -18,7 +18,7 @@ from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.messages import read_to_end, write_records
 
 
-def load_lookups(kafka: KafkaSettings, schemas: SchemaSource, pipelines: Sequence[Pipeline]) -> Lookups:
+def load_lookups(kafka: KafkaSettings, schemas: SchemaSource, pipelines: Sequence[PlannedPipeline]) -> Lookups:
     """Return all versions of the lookups that some pipelines join. Blocking.
 
     Raises:
@@ -31,7 +31,7 @@ def load_lookups(kafka: KafkaSettings, schemas: SchemaSource, pipelines: Sequenc
 
 
 def load_started_lookups(
-    settings: Settings, schemas: SchemaSource, pipelines: Sequence[Pipeline], deployment: DeploymentRecord
+    settings: Settings, schemas: SchemaSource, pipelines: Sequence[PlannedPipeline], deployment: DeploymentRecord
 ) -> Lookups:
     """Return `load_lookups` with the start of each pipeline, which is recorded if it has none. Raises the same errors."""
     lookups = load_lookups(settings.kafka, schemas, pipelines)

@@ -6,10 +6,9 @@ from collections import Counter
 from fluvial.aggregates import Count, Max, Mean, Min, StdDev, Sum
 from fluvial.avro.schema import times_per_second
 from fluvial.declare.external import METRIC, UNIT, VALUE, External
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.topics import Topic
-from fluvial.declare.windows import AlignedWindow
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.row_schemas import (
     FieldKind,
     RecordSchema,
@@ -72,7 +71,7 @@ def check_source(topic: str, source: External, schema: RecordSchema) -> None:
             _require(schema, UNIT, ("text",), where, hint)
 
 
-def check_fields(pipeline: Pipeline, event_schema: RecordSchema) -> None:
+def check_fields(pipeline: PlannedPipeline, event_schema: RecordSchema) -> None:
     """Check the fields that a pipeline reads.
 
     Raises:
@@ -94,7 +93,7 @@ def check_fields(pipeline: Pipeline, event_schema: RecordSchema) -> None:
     check_aggregates(pipeline, event_schema)
 
 
-def check_rekey(rekey: Rekey, copy_schema: RecordSchema) -> None:
+def check_rekey(rekey: PlannedRekey, copy_schema: RecordSchema) -> None:
     """Check the key and the fields of copies.
 
     Raises:
@@ -106,7 +105,7 @@ def check_rekey(rekey: Rekey, copy_schema: RecordSchema) -> None:
         raise SchemaError(f"{rekey.topic}: its records would have two fields {repeated}", hint="rename the field")
 
 
-def check_table(pipeline: Pipeline, row_schema: RecordSchema) -> None:
+def check_table(pipeline: PlannedPipeline, row_schema: RecordSchema) -> None:
     """Check that a table has exactly one row per key and window.
 
     Raises:
@@ -132,7 +131,7 @@ def check_table(pipeline: Pipeline, row_schema: RecordSchema) -> None:
             hint=f'add it to partition_key or clustering, or declare table="{table.name}"',
         )
     # The end of other windows moves, like an aggregate: each value would become a row of its own.
-    constant = {*pipeline.key, *(("window_end",) if isinstance(pipeline.window, AlignedWindow) else ())}
+    constant = {*pipeline.key, *(("window_end",) if pipeline.window.is_aligned else ())}
     if extra := [name for name in primary_key if name not in constant] or _repeated(primary_key).split():
         raise PipelineError(
             f"{where}: {extra[0]} is in the table's primary key, which must have each field of the pipeline's key once",
@@ -140,13 +139,13 @@ def check_table(pipeline: Pipeline, row_schema: RecordSchema) -> None:
         )
 
 
-def check_readable(source: Pipeline, reader: str) -> None:
+def check_readable(source: PlannedPipeline, reader: str) -> None:
     """Check that a pipeline has final rows for another pipeline or an alert rule. ``reader`` names that one.
 
     Raises:
         PipelineError: it has none.
     """
-    if not source.window.has_history:
+    if not source.window.becomes_final:
         raise PipelineError(
             f"{reader} reads final rows, but those of {source.name} never are: its window is Latest()",
             hint="read a pipeline with another window, such as Tumbling(timedelta(minutes=1)); to aggregate the "
@@ -154,14 +153,14 @@ def check_readable(source: Pipeline, reader: str) -> None:
         )
 
 
-def describe_apparent_totals(pipeline: Pipeline) -> list[str]:
+def describe_apparent_totals(pipeline: PlannedPipeline) -> list[str]:
     """Return a notice if columns of `Latest` look as if they covered all events of a key."""
     names = [
         name
         for name, aggregate in pipeline.named_aggregates.items()
         if isinstance(aggregate, Count | Max | Mean | Min | StdDev | Sum)
     ]
-    if pipeline.window.has_history or not names:
+    if not pipeline.window.keeps_only_newest or not names:
         return []
     notice = (
         f"pipeline {pipeline.name}: with Latest(), only the newest event of a key counts in {', '.join(names)}. Use Last "

@@ -4,14 +4,14 @@ import dataclasses
 from typing import Any
 
 from fluvial.declare.durations import format_duration
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.planned import PlannedPipeline
 
 AGGREGATE = "aggregate "
 DIGEST = "digest"
 
 
-def describe_pipeline(pipeline: Pipeline) -> dict[str, str]:
+def describe_pipeline(pipeline: PlannedPipeline) -> dict[str, str]:
     """Return a text for each part of a planned pipeline. Functions are represented by their digests."""
     selection = (pipeline.rekey and pipeline.rekey.selection) or pipeline
     parts = {
@@ -32,7 +32,7 @@ def describe_pipeline(pipeline: Pipeline) -> dict[str, str]:
     return parts | {AGGREGATE + name: _describe_value(value) for name, value in selection.named_aggregates.items()}
 
 
-def declaration_digest(pipeline: Pipeline) -> str:
+def declaration_digest(pipeline: PlannedPipeline) -> str:
     """Return a digest of everything that decides the rows of a planned pipeline, including how its input is copied."""
     return digest_of((pipeline, pipeline.rekey))
 

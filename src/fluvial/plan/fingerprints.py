@@ -14,7 +14,6 @@ from fluvial.aggregates.series import EXCHANGE_STATE, Increase
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.pipelines import Pipeline, Rekey
-from fluvial.declare.windows import Session
 from fluvial.errors import PipelineError
 from fluvial.plan.function_digests import FunctionDescriber, ReleasedFunctionDescriber
 
@@ -77,7 +76,7 @@ def canonical(declared: Any) -> Any:
 
 def _without_early_sessions(pipeline: Pipeline) -> Pipeline:
     """Only a clock decides when sessions get early rows, so their interval is not part of the state."""
-    has_early_sessions = isinstance(pipeline.window, Session) and pipeline.early_ms
+    has_early_sessions = pipeline.window.is_merging and pipeline.early_ms
     return dataclasses.replace(pipeline, early_ms=0) if has_early_sessions else pipeline
 
 

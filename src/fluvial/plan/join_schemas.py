@@ -2,9 +2,9 @@
 
 from typing import Any
 
-from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join, JoinSide, PlannedJoin
-from fluvial.declare.pipelines import Pipeline
+from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join
 from fluvial.errors import SchemaError
+from fluvial.plan.planned import JoinSide, PlannedJoin, PlannedPipeline
 from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, optional_field, origin_fields
 
 
@@ -34,7 +34,7 @@ def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[s
 
 
 def plan_join(
-    join: Join, topics: tuple[str, str], selection: Pipeline, left: RecordSchema, right: RecordSchema
+    join: Join, topics: tuple[str, str], selection: PlannedPipeline, left: RecordSchema, right: RecordSchema
 ) -> PlannedJoin:
     """Return the join for the pipeline that reads it. ``topics`` are the full names of both sides."""
     # Which fields a function reads is only known when it runs. It cannot read lists.

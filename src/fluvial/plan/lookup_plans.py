@@ -9,8 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Declaration
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import TIMESTAMP, RecordSchema, field_kind, field_type, selected_schema
 
 
@@ -22,7 +23,7 @@ def version_schema(lookup: Lookup) -> dict[str, Any]:
     return {"type": "record", "name": lookup.name, "namespace": "fluvial.lookups", "fields": fields}
 
 
-def bind_lookups(pipeline: Pipeline, event_schema: RecordSchema) -> tuple[Lookup, ...]:
+def bind_lookups(pipeline: PlannedPipeline, event_schema: RecordSchema) -> tuple[Lookup, ...]:
     """Return the lookups of a pipeline with the types of their keys.
 
     Raises:
@@ -51,7 +52,7 @@ def bind_lookups(pipeline: Pipeline, event_schema: RecordSchema) -> tuple[Lookup
     return tuple(bound)
 
 
-def collect_lookups(declarations: Iterable[Declaration], planned: Iterable[Pipeline]) -> Mapping[str, Lookup]:
+def collect_lookups(declarations: Iterable[Declaration], planned: Iterable[PlannedPipeline]) -> Mapping[str, Lookup]:
     """Return the lookups that pipelines join or declarations list, by name.
 
     Raises:
@@ -80,7 +81,7 @@ def _register(lookups: dict[str, Lookup], lookup: Lookup) -> Lookup:
     return first
 
 
-def copied_fields(pipeline: Pipeline, event_schema: RecordSchema) -> tuple[str, ...]:
+def copied_fields(pipeline: PlannedPipeline, event_schema: RecordSchema) -> tuple[str, ...]:
     """Return the fields of its source from which a pipeline computes all others."""
     names = [*pipeline.fields, *(lookup.event_field for lookup in pipeline.join)]
     if pipeline.where is not None or pipeline.computed or pipeline.filters:  # a function may read any single value

@@ -7,10 +7,10 @@ import numpy as np
 from fluvial.aggregates import Mean, TimeWeightedMean
 from fluvial.columnar.records import I64
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import AlignedWindow, Calendar, Tumbling
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.plan.planned import PlannedPipeline
 
 # The years 2000 to 2099 decide. Earlier, most zones had offsets into which not even minutes fit.
 _FROM_MS, _UNTIL_MS = 946_684_800_000, 4_102_444_800_000
@@ -18,7 +18,7 @@ _FROM_MS, _UNTIL_MS = 946_684_800_000, 4_102_444_800_000
 _MOST_STARTS = 50_000
 
 
-def check_nesting(rollup: Pipeline, source: Pipeline) -> None:
+def check_nesting(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
     """Check that every row of a source lies completely inside or outside each window of a rollup.
 
     Sessions are exempt: as a source they count by their start, and as a rollup they have no edges.
@@ -49,7 +49,7 @@ def check_nesting(rollup: Pipeline, source: Pipeline) -> None:
     )
 
 
-def check_weights(rollup: Pipeline, source: Pipeline) -> None:
+def check_weights(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
     """Check that a rollup does not average time-weighted means over time. Across the keys of one window, it may.
 
     Raises:

@@ -4,9 +4,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from fluvial.declare.alert_rules import AlertRule
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, Topic
 from fluvial.errors import PipelineError
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,13 +27,13 @@ class TopicPlan:
 
     topic: str
     event_time: str
-    pipelines: tuple[Pipeline, ...]
-    rekeys: tuple[Rekey, ...]
-    forwards: Mapping[str, tuple[Rekey, ...]]
+    pipelines: tuple[PlannedPipeline, ...]
+    rekeys: tuple[PlannedRekey, ...]
+    forwards: Mapping[str, tuple[PlannedRekey, ...]]
     upstream: str | None
     alerts: Mapping[str, tuple[AlertRule, ...]] = field(default_factory=dict)
-    join: Pipeline | None = None
-    joined_by: tuple[Rekey, ...] = ()
+    join: PlannedPipeline | None = None
+    joined_by: tuple[PlannedRekey, ...] = ()
 
     @property
     def upstream_topics(self) -> tuple[str, ...]:
@@ -63,7 +63,7 @@ class TopicPlan:
         return (*copies, *(rekey.source for rekey in self.joined_by))
 
 
-def select_pipelines(pipelines: Sequence[Pipeline], names: str) -> tuple[Pipeline, ...]:
+def select_pipelines(pipelines: Sequence[PlannedPipeline], names: str) -> tuple[PlannedPipeline, ...]:
     """Return the named pipelines (comma separated; empty: all) and those that feed them.
 
     Raises:
@@ -79,7 +79,7 @@ def select_pipelines(pipelines: Sequence[Pipeline], names: str) -> tuple[Pipelin
     return tuple(p for p in pipelines if p.name in selected)
 
 
-def lineage(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> list[Pipeline]:
+def lineage(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> list[PlannedPipeline]:
     """Return the pipelines through which events reach a pipeline, ending with itself."""
     by_result = {p.result_topic: p for p in pipelines}
     steps = [pipeline]
@@ -88,12 +88,12 @@ def lineage(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> list[Pipeline]
     return steps
 
 
-def event_topic_of(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> str:
+def event_topic_of(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> str:
     """Return the event topic from which a pipeline's input is derived; of a join, the left one."""
     return event_topics_of(pipeline, pipelines)[0]
 
 
-def event_topics_of(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> tuple[str, ...]:
+def event_topics_of(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> tuple[str, ...]:
     """Return the event topics from which a pipeline's input is derived: one, or both sides of a join."""
     first = lineage(pipeline, pipelines)[0]
     if first.stream_join is not None:
@@ -101,7 +101,7 @@ def event_topics_of(pipeline: Pipeline, pipelines: Iterable[Pipeline]) -> tuple[
     return (first.source if first.rekey is None else first.rekey.source,)
 
 
-def plan_topics(pipelines: Iterable[Pipeline], alerts: Iterable[AlertRule] = ()) -> dict[str, TopicPlan]:
+def plan_topics(pipelines: Iterable[PlannedPipeline], alerts: Iterable[AlertRule] = ()) -> dict[str, TopicPlan]:
     """Return the plan of every topic that the pipelines read, by topic; rules on other pipelines are ignored."""
     pipelines, rules = tuple(pipelines), tuple(alerts)
     by_result = {p.result_topic: p for p in pipelines}

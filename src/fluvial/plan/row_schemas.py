@@ -5,8 +5,8 @@ from typing import Any, Literal
 
 from fluvial.aggregates.base import FieldType
 from fluvial.aggregates.named import NamedAggregates, state_column
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 
 RecordSchema = Mapping[str, Any]
 FieldKind = Literal["text", "integer", "number", "boolean", "time", "list", "other"]
@@ -24,7 +24,7 @@ _KINDS: Mapping[str, FieldKind] = {
 }
 
 
-def result_schema(pipeline: Pipeline, event_schema: RecordSchema) -> dict[str, Any]:
+def result_schema(pipeline: PlannedPipeline, event_schema: RecordSchema) -> dict[str, Any]:
     """Return the schema of a pipeline's rows: key fields, window, aggregates as declared, and origin.
 
     Raises:
@@ -46,7 +46,7 @@ def result_schema(pipeline: Pipeline, event_schema: RecordSchema) -> dict[str, A
     return {"type": "record", "name": pipeline.name, "namespace": "fluvial.results", "fields": fields}
 
 
-def _aggregate_fields(pipeline: Pipeline, events: RecordSchema) -> list[dict[str, Any]]:
+def _aggregate_fields(pipeline: PlannedPipeline, events: RecordSchema) -> list[dict[str, Any]]:
     types = {field["name"]: _input_type(field_type(events, field["name"], pipeline.name)) for field in events["fields"]}
     fields = []
     for name, aggregate in pipeline.named_aggregates.items():
@@ -70,7 +70,7 @@ def _input_type(avro_type: Any) -> FieldType:
     return FieldType(_COMPUTED_AS.get(field_kind(avro_type), list), plain)
 
 
-def check_aggregates(pipeline: Pipeline, event_schema: RecordSchema) -> None:
+def check_aggregates(pipeline: PlannedPipeline, event_schema: RecordSchema) -> None:
     """Check the fields that the aggregates of a pipeline read.
 
     Raises:
@@ -79,7 +79,7 @@ def check_aggregates(pipeline: Pipeline, event_schema: RecordSchema) -> None:
     _aggregate_fields(pipeline, selected_schema(pipeline, event_schema))
 
 
-def selected_schema(pipeline: Pipeline, event_schema: RecordSchema) -> dict[str, Any]:
+def selected_schema(pipeline: PlannedPipeline, event_schema: RecordSchema) -> dict[str, Any]:
     """Return the fields of events as a pipeline reads them: with an item in place of its list, and with further fields.
 
     These are the joined and the computed ones, the results of the aggregates' filters, and the states that a rollup merges.
@@ -111,7 +111,7 @@ def selected_schema(pipeline: Pipeline, event_schema: RecordSchema) -> dict[str,
     return {**event_schema, "fields": fields}
 
 
-def rekeyed_schema(rekey: Rekey, source_schema: RecordSchema) -> dict[str, Any]:
+def rekeyed_schema(rekey: PlannedRekey, source_schema: RecordSchema) -> dict[str, Any]:
     """Return the schema of rekeyed records: the copied fields, the exploded item, and their origin.
 
     Raises:

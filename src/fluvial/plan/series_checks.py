@@ -14,22 +14,24 @@ from numpy.typing import NDArray
 from fluvial.aggregates import Increase, OrderedAggregate, Surprise, TimeWeightedMean
 from fluvial.declare.external import METRIC, UNIT
 from fluvial.declare.functions import EventFunction
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import READINGS, Topic
 from fluvial.plan.fingerprints import digest_of
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, selected_schema
 
 _GUIDE = "docs/aggregates.md#tariffs-and-shifts"
 _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}
 
 
-def check_series(pipeline: Pipeline, event_schema: RecordSchema, source: Topic | Pipeline | None) -> Iterator[str]:
+def check_series(
+    pipeline: PlannedPipeline, event_schema: RecordSchema, source: Topic | PlannedPipeline | None
+) -> Iterator[str]:
     """Yield a warning for each field that may cut a series into parts. ``source`` is None for a declared `Rekey`.
 
     None is refused: only the data show whether it does, and a declaration such as a fixed meter with its building is right.
     """
     changing = {name: f"comes from lookup {lookup.name}" for lookup in pipeline.join for name in lookup.fields}
-    times = (pipeline.event_time, "window_end") if isinstance(source, Pipeline) else (pipeline.event_time,)
+    times = (pipeline.event_time, "window_end") if isinstance(source, PlannedPipeline) else (pipeline.event_time,)
     changing |= dict.fromkeys(times, "is the event's time")
     for name, aggregate in pipeline.named_aggregates.items():
         if not isinstance(aggregate, OrderedAggregate):
@@ -56,9 +58,9 @@ def check_series(pipeline: Pipeline, event_schema: RecordSchema, source: Topic |
             yield f"{problem}. {effect}. To correct that, {_describe_remedy(aggregate, field)}"
 
 
-def _identifying_fields(pipeline: Pipeline, source: Topic | Pipeline | None) -> set[str]:
+def _identifying_fields(pipeline: PlannedPipeline, source: Topic | PlannedPipeline | None) -> set[str]:
     """Return the fields that are known to name a series."""
-    if isinstance(source, Pipeline):
+    if isinstance(source, PlannedPipeline):
         return set(source.key) - set(source.fields_after_join)
     if source is None or source.key is None:
         return {METRIC, UNIT, *pipeline.key}
@@ -85,7 +87,9 @@ def _describe_remedy(aggregate: OrderedAggregate, field: str) -> str:
     return f'{remedy} ({_GUIDE}); if {field} never interrupts a series, give the aggregate series_fields="{field}"'
 
 
-def _find_origins(pipeline: Pipeline, schema: RecordSchema, names: set[str], stated: Collection[str]) -> set[str]:
+def _find_origins(
+    pipeline: PlannedPipeline, schema: RecordSchema, names: set[str], stated: Collection[str]
+) -> set[str]:
     """Return fields with the inputs of the computed ones in their place, and without the ``stated`` ones."""
     for computed in reversed(pipeline.computed):
         if computed.name in names and computed.name not in stated:

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 
 from cassandra.metadata import protect_name, protect_value
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import ProvisioningError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.provision import Finding, SettingDifference, compared_finding
 from fluvial.query.tables import OWN_NAMES
 from fluvial.settings import CassandraSettings
@@ -201,7 +201,7 @@ class TableSpec:
     note: str = ""
 
 
-def table_spec(pipeline: Pipeline, rows: Mapping[str, Any]) -> TableSpec:
+def table_spec(pipeline: PlannedPipeline, rows: Mapping[str, Any]) -> TableSpec:
     """Return the table of a pipeline: a column per field of its rows' schema, and the bucket's date."""
     table = pipeline.table
     columns = {f["name"]: cql_type(f["type"]) for f in rows["fields"]}

@@ -26,12 +26,12 @@ from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.correct.replay.plan import ReplayRequest
 from fluvial.correct.replay.run import ReplayRun
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.log.sources import TopicSource
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.external.positions import read_positions
 from fluvial.provision.alterations import alter_table, replace_schema
 from fluvial.provision.deployment import provision
@@ -115,7 +115,7 @@ class Application:
         steps = self._with_status("log")
         if not steps:
             return self._applied
-        pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, Pipeline)]
+        pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
         self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, steps))
         replays = {step.name: self._replays_to_repeat(step, pipeline) for step, pipeline in pipelines}
         needs_rows = {step.name for step, pipeline in pipelines if replays[step.name] and needs_written_rows(pipeline)}
@@ -168,9 +168,9 @@ class Application:
 
     def _alter(self) -> None:
         s, catalog, steps = self._settings, self._catalog, self._with_status("paused")
-        pipelines = [step.declared for step in steps if isinstance(step.declared, Pipeline)]
+        pipelines = [step.declared for step in steps if isinstance(step.declared, PlannedPipeline)]
         # Their copies are of the former declarations, and will all be written again.
-        rekeyed = [step.name for step in steps if not isinstance(step.declared, Pipeline)]
+        rekeyed = [step.name for step in steps if not isinstance(step.declared, PlannedPipeline)]
         rekeyed += [topic for pipeline in pipelines for topic in pipeline.copy_topics]
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
         delete_checkpoints(s, [*rekeyed, *self._plan.lost_topics])
@@ -222,7 +222,7 @@ class Application:
 
     # --- corrections
 
-    def _release(self, pipelines: Sequence[Pipeline]) -> None:
+    def _release(self, pipelines: Sequence[PlannedPipeline]) -> None:
         """Let the sinks write the new rows. The corrected ones go first, so that their earlier versions never show."""
         rebuilds = self._deployment.rebuilds
         released = {pipeline.name: replace(rebuilds[pipeline.name], is_held=False) for pipeline in pipelines}
@@ -231,7 +231,7 @@ class Application:
         failpoints.hit("apply.after-corrected-rows")
         self._record(restarts=1)
 
-    async def _write_corrected_rows(self, pipelines: Sequence[Pipeline]) -> None:
+    async def _write_corrected_rows(self, pipelines: Sequence[PlannedPipeline]) -> None:
         s, catalog = self._settings, self._catalog
         with (
             Registry(s.registry) as registry,
@@ -241,7 +241,7 @@ class Application:
                 self._report(ProgressStep("corrected rows", f"writing those of {pipeline.name}"))
                 await self._write_ahead(pipeline, Decoder(catalog.schema_of(pipeline.result_topic), registry), sink)
 
-    async def _write_ahead(self, pipeline: Pipeline, decoder: Decoder, sink: Sink) -> None:
+    async def _write_ahead(self, pipeline: PlannedPipeline, decoder: Decoder, sink: Sink) -> None:
         s, topic = self._settings, pipeline.result_topic
         async with TopicSource(s.kafka, topic) as source:
             for at in await asyncio.to_thread(GroupProgress(s.kafka).positions, s.sink.group, [topic]):
@@ -251,11 +251,11 @@ class Application:
 
     def _wait_for_sinks(self) -> None:
         steps = [step for step in self._with_status("log") if not self._deployment.is_held(step.name)]
-        topics = [step.declared.result_topic for step in steps if isinstance(step.declared, Pipeline)]
+        topics = [step.declared.result_topic for step in steps if isinstance(step.declared, PlannedPipeline)]
         has_rules = any(self._deployment.rebuilds[step.name].rules for step in steps)
         self._services.wait_for_sinks([*topics, *([self._settings.kafka.topic(ALERTS_TOPIC)] if has_rules else [])])
 
-    def _replays_to_repeat(self, step: Step, pipeline: Pipeline) -> list[EarlierReplay]:
+    def _replays_to_repeat(self, step: Step, pipeline: PlannedPipeline) -> list[EarlierReplay]:
         s, rebuild = self._settings, self._deployment.rebuilds[step.name]
         with connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
             rows = StoredRows(session, s.cassandra.keyspace)
@@ -303,13 +303,13 @@ class Application:
         rebuild = self._deployment.rebuilds[step.name]
         begin = max(replay.begin, rebuild.horizon.complete_from) if rebuild.horizon else replay.begin
         sources: list[tuple[int, str | None]] = [(begin, None)]
-        if rebuild.archive and isinstance(step.declared, Pipeline) and rebuild.topic == step.declared.source:
+        if rebuild.archive and isinstance(step.declared, PlannedPipeline) and rebuild.topic == step.declared.source:
             with Registry(self._settings.registry) as registry:
                 in_log = self._planner(registry).plan(step, rebuild.raised_by).horizon
             sources = [(begin, rebuild.archive), (max(begin, in_log.complete_from) if in_log else begin, None)]
         return [(begin, archive) for begin, archive in sources if begin < replay.end]
 
-    def _delete_old_rows(self, pipelines: Sequence[tuple[Step, Pipeline]]) -> None:
+    def _delete_old_rows(self, pipelines: Sequence[tuple[Step, PlannedPipeline]]) -> None:
         s = self._settings
         with connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
             planner, rows = self._planner(registry), StoredRows(session, s.cassandra.keyspace)

@@ -15,9 +15,9 @@ from pathlib import Path
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import FluvialError, PipelineError
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import EventTopic, event_fields
@@ -92,7 +92,7 @@ async def import_files(
     plan: ImportPlan,
     sources: Sequence[SourceFile],
     *,
-    completing: Sequence[Pipeline] = (),
+    completing: Sequence[PlannedPipeline] = (),
     rejected_directory: Path | None = None,
     report: Callable[[FileProgress], None] = lambda _: None,
 ) -> ImportSummary:
@@ -155,7 +155,7 @@ async def dry_run(
     plan: ImportPlan,
     sources: Sequence[SourceFile],
     *,
-    completing: Sequence[Pipeline] = (),
+    completing: Sequence[PlannedPipeline] = (),
     report: Callable[[FileProgress], None] = lambda _: None,
 ) -> ImportSummary:
     """Read all files and return what an import would do. Kafka's clock is used if it answers.
@@ -183,7 +183,7 @@ async def dry_run(
 
 
 def _check_if_ordered(
-    into: EventTopic, plan: ImportPlan, sources: Sequence[SourceFile], completing: Sequence[Pipeline]
+    into: EventTopic, plan: ImportPlan, sources: Sequence[SourceFile], completing: Sequence[PlannedPipeline]
 ) -> SharedTimes | None:
     """Check files that can be published in their own order. Return None if they must be sorted, and checked meanwhile."""
     if completing and any(f.name == into.event_time for f in plan.fields):

@@ -3,8 +3,8 @@
 import asyncio
 from collections.abc import AsyncGenerator
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.repair.service import LogBatch, RepairLog
 from fluvial.stream_apps.repair.slices import Offsets, Surroundings
@@ -25,7 +25,7 @@ class DeferredLog:
         if settings.worker.archive:
             self._ensure_log()
 
-    async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
+    async def surroundings(self, pipeline: PlannedPipeline, partition: int) -> Surroundings:
         """See `RepairLog`. Each job begins with it."""
         async with self._creating:
             log = await asyncio.to_thread(self._ensure_log)

@@ -12,13 +12,13 @@ import numpy as np
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import archived_bounds, archived_gaps, archived_partitions, first_since
 from fluvial.cassandra import close, connect
-from fluvial.declare.pipelines import Pipeline
 from fluvial.log.erased import erased_for
 from fluvial.log.replays import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.log.sources import ArchiveSource, LogBatch, TopicSource
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
@@ -47,7 +47,7 @@ class ServerLog:
         self._erased_expire_at = -np.inf
         self._replay_counts: dict[str, int] = {}
 
-    async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
+    async def surroundings(self, pipeline: PlannedPipeline, partition: int) -> Surroundings:
         """Return what can be read, what is erased, and what replays have written."""
         topic = pipeline.source
         async with self._borrow_source(topic) as source:
@@ -121,7 +121,7 @@ class ServerLog:
         edges = [first, *(edge for gap in archived_gaps(self._archive, topic, partition) for edge in gap), end]
         return list(zip(edges[::2], edges[1::2], strict=True))
 
-    def _erased_for(self, pipeline: Pipeline) -> ErasedOffsets:
+    def _erased_for(self, pipeline: PlannedPipeline) -> ErasedOffsets:
         """Return the records to ignore. Reading them takes longer than most repairs, and most topics have none."""
         if time.monotonic() > self._erased_expire_at:
             self._topics_with_erasures = {topic for topic, _ in read_erased(self._settings.kafka)}
@@ -130,7 +130,7 @@ class ServerLog:
             self._erased[pipeline.name] = erased_for(self._settings, self._catalog, pipeline)
         return self._erased.get(pipeline.name, NOTHING_ERASED)
 
-    def _replays(self, pipeline: Pipeline) -> list[ReplayRecord]:
+    def _replays(self, pipeline: PlannedPipeline) -> list[ReplayRecord]:
         if self._session is None:
             self._session = connect(self._settings.cassandra, "read")
         try:

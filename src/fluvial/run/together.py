@@ -9,11 +9,11 @@ from functools import partial
 from faust.types import TP
 
 from fluvial.avro.registry import Registry
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.diagnostics.traces import traced
 from fluvial.monitoring.health import ReadinessCheck, monitored
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.ticks import Ticker
 from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
@@ -111,12 +111,12 @@ async def _worker_and_sink(
                 sink.close()
 
 
-def _should_collect(worker: Worker, pipelines: Mapping[str, Pipeline], result_topic: str) -> bool:
+def _should_collect(worker: Worker, pipelines: Mapping[str, PlannedPipeline], result_topic: str) -> bool:
     """Return whether writing a topic's rows now would take processor time that the worker needs more urgently."""
     if (pipeline := pipelines.get(result_topic)) is None:
         return False
     unread = sum(stage.unread_offsets for tp, stage in worker.stages.items() if tp.topic == pipeline.source)
-    return unread >= BACKFILL_RECORDS or (worker.is_behind and not pipeline.window.has_history)
+    return unread >= BACKFILL_RECORDS or (worker.is_behind and pipeline.window.keeps_only_newest)
 
 
 def _ready(worker: Worker, sink: Sink, copiers: Copiers, ticker: Ticker | None = None) -> ReadinessCheck:

@@ -11,7 +11,7 @@ from fluvial.alerts.stored import TABLE as ALERTS
 from fluvial.columnar.arrow import arrow_type
 from fluvial.columnar.records import I64
 from fluvial.declare.tables import MAX_PARTITION_ROWS
-from fluvial.declare.windows import Calendar, Window
+from fluvial.declare.windows import Window
 from fluvial.query import QueryTable
 from fluvial.query.plan import limited, limits
 from fluvial.query.tables import SHARDS
@@ -45,7 +45,7 @@ class ResultTable(Source):
         self.schema = table_schema(table)
         self.key = tuple(name for name, _ in table.key)
         self.time = table.time
-        self.zone = window.zone if isinstance(window, Calendar) else None
+        self.zone = window.time_zone if window else None
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Find the partitions to read."""

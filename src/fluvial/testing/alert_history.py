@@ -9,7 +9,7 @@ import numpy as np
 from fluvial.alerts.history import stored_alert_rows
 from fluvial.alerts.stored import TABLE
 from fluvial.declare.alert_rules import AlertRule
-from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import StoredRows
 from fluvial.stream_apps.operators.alerts.state import AlertRows
 
@@ -20,24 +20,28 @@ class MemoryHistory:
     """Implements `AlertHistory`. ``read_table`` returns the rows of a table by its name, with times in epoch ms."""
 
     def __init__(
-        self, read_table: Callable[[str], Iterable[Row]], wait: Callable[[Pipeline], Awaitable[None]] | None = None
+        self,
+        read_table: Callable[[str], Iterable[Row]],
+        wait: Callable[[PlannedPipeline], Awaitable[None]] | None = None,
     ) -> None:
         self._read_table = read_table
         self._wait = wait
 
-    async def wait_until_written(self, pipeline: Pipeline) -> None:
+    async def wait_until_written(self, pipeline: PlannedPipeline) -> None:
         """Wait for the sinks, if there are any."""
         if self._wait is not None:
             await self._wait(pipeline)
 
-    def final_rows(self, pipeline: Pipeline, column: str, key: Sequence[str], begin: int, end: int) -> StoredRows:
+    def final_rows(
+        self, pipeline: PlannedPipeline, column: str, key: Sequence[str], begin: int, end: int
+    ) -> StoredRows:
         """Return the rows of a key that start in a range."""
         rows = [r for r in self._series(pipeline, key) if r["final"] and r.get(column) is not None]
         rows = sorted((r for r in rows if begin <= r["window_start"] < end), key=lambda r: r["window_start"])
         start, stop = (np.array([r[name] for r in rows], np.int64) for name in ("window_start", "window_end"))
         return StoredRows(start, stop, np.array([r[column] for r in rows], np.float64))
 
-    def first_start(self, pipeline: Pipeline, key: Sequence[str]) -> int | None:
+    def first_start(self, pipeline: PlannedPipeline, key: Sequence[str]) -> int | None:
         """Return the start of a key's first row."""
         return min((row["window_start"] for row in self._series(pipeline, key)), default=None)
 
@@ -52,6 +56,6 @@ class MemoryHistory:
     def close(self) -> None:
         """Do nothing: there is no connection."""
 
-    def _series(self, pipeline: Pipeline, key: Sequence[str]) -> list[Row]:
+    def _series(self, pipeline: PlannedPipeline, key: Sequence[str]) -> list[Row]:
         rows = self._read_table(pipeline.table.name)
         return [row for row in rows if [str(row[name]) for name in pipeline.key] == list(key)]

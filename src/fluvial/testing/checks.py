@@ -19,6 +19,7 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import lineage
 from fluvial.plan.previews import previews_in
 from fluvial.producers.event_topics import event_topic
@@ -94,16 +95,16 @@ class Checks:
         """Return the values of a topic that fluvial has written."""
         return [dict(r.event or {}) for p in range(PARTITIONS) for r in self.records(topic, p)]
 
-    def _run_oracle(self, pipeline: Pipeline, p: int, generation: int, below: float = math.inf) -> OracleResult:
+    def _run_oracle(self, pipeline: PlannedPipeline, p: int, generation: int, below: float = math.inf) -> OracleResult:
         records = [record for record in self.logs[pipeline.source, p] if record.offset < below]
         return run(pipeline, records, upstream_partitions=self.upstream(pipeline), generation=generation, partition=p)
 
-    def _events_before(self, pipeline: Pipeline, p: int, generation: int, below: float) -> list[Record]:
+    def _events_before(self, pipeline: PlannedPipeline, p: int, generation: int, below: float) -> list[Record]:
         """Return the records before an offset, and the previews that early rows include then."""
         records = [record for record in self.logs[pipeline.source, p] if record.offset < below]
         return with_previews(pipeline, records, upstream_partitions=self.upstream(pipeline), generation=generation)
 
-    def upstream(self, pipeline: Pipeline) -> int:
+    def upstream(self, pipeline: PlannedPipeline) -> int:
         """Return the number of partitions from which the pipeline's source is rekeyed."""
         return PARTITIONS if self.simulation.deployment.plans[pipeline.source].upstream else 0
 
@@ -128,7 +129,7 @@ class Checks:
                 yield f"I5: {s.messages[i]} is after a later message of its key"
             newest[key] = i
 
-    def changes(self, pipeline: Pipeline) -> tuple[list[Row], list[Row]]:
+    def changes(self, pipeline: PlannedPipeline) -> tuple[list[Row], list[Row]]:
         """Return the rows and the deletions in a pipeline's result topic."""
         records = [r for log in self.simulation.kafka.topics[pipeline.result_topic] for r in log.records]
         is_deleted = [DELETED_HEADER in dict(record.headers) for record in records]
@@ -161,7 +162,7 @@ class Checks:
                     yield f"I1: {pipeline.result_topic}: a row that follows from the log is deleted: {row}"
             yield from (f"I1: {pipeline.name}: no final row {at} was published" for at in sorted(missing))
 
-    def _follows_from_prefix(self, pipeline: Pipeline, row: Row) -> bool:
+    def _follows_from_prefix(self, pipeline: PlannedPipeline, row: Row) -> bool:
         """Return whether a row is that of an open window after its offset, or a correction for the events before it."""
         generation, partition, offset = _origin(row)
         declared = next(p for p in self.generations[generation].pipelines if p.name == pipeline.name)
@@ -190,7 +191,7 @@ class Checks:
         rows = batch_rows(pipeline, records, upstream_partitions=self.upstream(pipeline), generation=generation)
         return {identity(pipeline, row): row for row in rows}
 
-    def table(self, pipeline: Pipeline) -> dict[Any, Row]:
+    def table(self, pipeline: PlannedPipeline) -> dict[Any, Row]:
         """Return what a table has after all rows and deletions of its result topic, and the oracle's rows."""
         rows, deletions = self.changes(pipeline)
         for (name, _, generation), result in self.oracle.items():
@@ -205,7 +206,7 @@ class Checks:
     def converged(self) -> Iterator[str]:
         """Check that the closed windows of each table are those of a batch query over all events."""
         for pipeline in self.simulation.deployment.pipelines:
-            if not self.simulation.plan.repairs or pipeline.late == "drop" or not pipeline.window.has_history:
+            if not self.simulation.plan.repairs or pipeline.late == "drop" or not pipeline.window.is_repairable:
                 continue
             table = self.table(pipeline)
             for partition in range(PARTITIONS):
@@ -299,7 +300,9 @@ class Checks:
                         f"I2: {where}: {pipeline.name} {x}" for x in self._table(pipeline, expected, checked[-1])
                     )
 
-    def _table(self, pipeline: Pipeline, expected: Mapping[Any, Any], view: Mapping[Any, RowCells]) -> Iterator[str]:
+    def _table(
+        self, pipeline: PlannedPipeline, expected: Mapping[Any, Any], view: Mapping[Any, RowCells]
+    ) -> Iterator[str]:
         kinds = self.simulation.cassandra.tables[pipeline.table.name].columns
         actual = {}
         for cells in view.values():
@@ -321,7 +324,7 @@ class Checks:
                         yield f"{i}: {name} is {actual[i].get(name)!r}, should be {value!r}"
         yield from (f"has {actual[i]}, which the oracle does not have" for i in actual.keys() - expected.keys())
 
-    def _seconds_left(self, pipeline: Pipeline, row: Mapping[str, Any]) -> float:
+    def _seconds_left(self, pipeline: PlannedPipeline, row: Mapping[str, Any]) -> float:
         """Return the time until a row expires. An outage before it is written delays the expiry by its duration."""
         s = self.simulation
         if not pipeline.table.retention_days:
@@ -342,7 +345,7 @@ def _has_values(row: Row, expected: Row | None, ignored: Collection[str]) -> boo
     return expected is not None and all(bits(row[n]) == bits(v) for n, v in expected.items() if n not in ignored)
 
 
-def _version(pipeline: Pipeline, row: Mapping[str, Any]) -> tuple[Any, ...]:
+def _version(pipeline: PlannedPipeline, row: Mapping[str, Any]) -> tuple[Any, ...]:
     return (*identity(pipeline, dict(row)), *_origin(dict(row)))
 
 

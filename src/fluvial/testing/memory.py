@@ -23,6 +23,7 @@ from fluvial.errors import PipelineError, SchemaError
 from fluvial.lookups import find_lookup
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.provision.tables import table_spec
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
@@ -56,7 +57,7 @@ PARTITIONS = 3
 class Deployment:
     """What the workers and sinks of some pipelines need: plans, tables, encoders and decoders."""
 
-    def __init__(self, catalog: Catalog, pipelines: Sequence[Pipeline] | None = None) -> None:
+    def __init__(self, catalog: Catalog, pipelines: Sequence[PlannedPipeline] | None = None) -> None:
         """``pipelines`` are those that run, by default all of the catalog."""
         self.catalog = catalog
         self.pipelines = tuple(catalog.pipelines if pipelines is None else pipelines)
@@ -462,7 +463,7 @@ class MemoryWorker:
             self._tables[pipeline.name].pop(_primary_key(pipeline, row), None)
 
 
-def _primary_key(pipeline: Pipeline, row: Mapping[str, Any]) -> tuple[Any, ...]:
+def _primary_key(pipeline: PlannedPipeline, row: Mapping[str, Any]) -> tuple[Any, ...]:
     return tuple(row[name] for name in (*pipeline.table.partition_key, *pipeline.table.clustering_columns()))
 
 

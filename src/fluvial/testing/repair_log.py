@@ -5,8 +5,8 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
 from fluvial.columnar.records import RecordColumns
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import TransportError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.repair.slices import Offsets, Surroundings
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import SimulatedKafka
@@ -28,7 +28,7 @@ class SimulatedRepairLog:
         self._kafka = kafka
         self._fetching = fetching
 
-    async def surroundings(self, pipeline: Pipeline, partition: int) -> Surroundings:
+    async def surroundings(self, pipeline: PlannedPipeline, partition: int) -> Surroundings:
         """Return the whole partition as available."""
         await self._request()
         return Surroundings([self._kafka.bounds(pipeline.source, partition)])

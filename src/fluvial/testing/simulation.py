@@ -16,9 +16,9 @@ from cassandra import ConsistencyLevel
 from faust.types import TP
 
 from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics import failpoints
 from fluvial.errors import PublishError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.provision.tables import TableSpec, cql_type
 from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
@@ -366,7 +366,7 @@ class Simulation:
                     unfinished.append(f"{topic}[{partition}] has pending repairs")
         return unfinished
 
-    async def _wait_until_written(self, pipeline: Pipeline) -> None:
+    async def _wait_until_written(self, pipeline: PlannedPipeline) -> None:
         """Wait until the sinks have committed the current rows of a pipeline, and the current alerts."""
         topics = {topic: self.kafka.topics[topic] for topic in (pipeline.result_topic, ALERTS_TOPIC)}
         ends = {TP(topic, p): log.end for topic, logs in topics.items() for p, log in enumerate(logs)}

@@ -11,7 +11,6 @@ from numpy.typing import NDArray
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import EARLIEST_MS, F64, I64, Column, Doubles, Longs, Mask, Spans, is_null
 from fluvial.declare.alert_rules import AlertRule, Silence
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import (
     BY_PARTITION,
     NO_TIME,
@@ -26,6 +25,7 @@ from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.fingerprints import rule_fingerprint
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import CorrectionJob, KeyToCorrect
 from fluvial.stream_apps.operators.alerts.corrections.messages import Answer, Message, Request, key_hashes, messages_in
 from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorrections, PendingKey
@@ -122,7 +122,7 @@ class _MatchingKeys:
 class RowRule:
     """A rule on a column of final rows, with its state per key."""
 
-    def __init__(self, rule: AlertRule, pipeline: Pipeline, origin: Origin) -> None:
+    def __init__(self, rule: AlertRule, pipeline: PlannedPipeline, origin: Origin) -> None:
         self.rule = rule
         self._chosen = _MatchingKeys(rule, pipeline.key)
         self._origin = origin
@@ -225,7 +225,7 @@ class RowRule:
 class SilenceRule:
     """A silence rule: when each key last sent an event (in partition time), and which keys are silent."""
 
-    def __init__(self, rule: AlertRule, pipeline: Pipeline, origin: Origin, upstream_partitions: int) -> None:
+    def __init__(self, rule: AlertRule, pipeline: PlannedPipeline, origin: Origin, upstream_partitions: int) -> None:
         assert isinstance(rule.condition, Silence)
         self.rule = rule
         self._after = rule.condition.after_ms
@@ -289,7 +289,9 @@ class SilenceRule:
         self._used = len(self._keys)
 
 
-def new_rule(rule: AlertRule, pipeline: Pipeline, origin: Origin, upstream_partitions: int) -> RowRule | SilenceRule:
+def new_rule(
+    rule: AlertRule, pipeline: PlannedPipeline, origin: Origin, upstream_partitions: int
+) -> RowRule | SilenceRule:
     """Return the evaluator of a rule in its initial state."""
     if isinstance(rule.condition, Silence):
         return SilenceRule(rule, pipeline, origin, upstream_partitions)

@@ -8,7 +8,6 @@ import numpy as np
 
 from fluvial.columnar.columns import longs, repeat_text
 from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.changed_keys import ChangeTimer
 from fluvial.engine.hashing import Interner
 from fluvial.engine.keys import key_spans
@@ -16,6 +15,7 @@ from fluvial.engine.layout import EVENT, NO_TIME, PARTITION_TICK
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.plan.fingerprints import rekey_fingerprint
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.previews import previews_in
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.stream_apps.operators.functions import apply_functions
@@ -82,7 +82,7 @@ def _earliest(times: I64, default: int) -> int:
 class _Repartition:
     """What copying events and copying rows have in common."""
 
-    def __init__(self, rekey: Rekey, *, event_time: str, partition: int, generation: int) -> None:
+    def __init__(self, rekey: PlannedRekey, *, event_time: str, partition: int, generation: int) -> None:
         self.name = f"rekey:{rekey.topic}"
         self.fingerprint = rekey_fingerprint(rekey)
         self._rekey = rekey
@@ -104,7 +104,7 @@ class _Repartition:
 
 
 def copy_events(
-    rekey: Rekey, events: StageBatch, event_time: str, partition: int, generation: int
+    rekey: PlannedRekey, events: StageBatch, event_time: str, partition: int, generation: int
 ) -> tuple[dict[str, Column], I64]:
     """Return the copies of events, which are in the order of their offsets, and the time of each.
 
@@ -149,7 +149,7 @@ def rows_as_events(key: Sequence[str], columns: Mapping[str, Column], offsets: I
 
 
 def copy_previews(
-    rekey: Rekey, source: Pipeline, rows: Mapping[str, Column], partition: int, generation: int
+    rekey: PlannedRekey, source: PlannedPipeline, rows: Mapping[str, Column], partition: int, generation: int
 ) -> dict[str, Column]:
     """Return the copies of early rows that share their offset, as previews (R49).
 
@@ -194,7 +194,7 @@ class EventRepartition(_Repartition):
 class RowRepartition(_Repartition):
     """Copies the final rows of a pipeline, and announces the least start that a later one can have."""
 
-    def __init__(self, rekey: Rekey, *, event_time: str, partition: int, generation: int) -> None:
+    def __init__(self, rekey: PlannedRekey, *, event_time: str, partition: int, generation: int) -> None:
         super().__init__(rekey, event_time=event_time, partition=partition, generation=generation)
         self._preview_timer = ChangeTimer()
 

@@ -7,9 +7,9 @@ import numpy as np
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.declare.joins import UPSTREAM_IDENTITY_HASH, PlannedJoin
-from fluvial.declare.pipelines import Rekey
+from fluvial.declare.joins import UPSTREAM_IDENTITY_HASH
 from fluvial.engine.windows import StageBatch, hash_values
+from fluvial.plan.planned import PlannedJoin, PlannedRekey
 from fluvial.stream_apps.operators.copy.repartition import EventRepartition, upstream_columns
 from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.repair.ranges import combine
@@ -36,7 +36,7 @@ class JoinInput(EventRepartition):
         is_backlog: whether the partition had further records after the last batch.
     """
 
-    def __init__(self, joining: Rekey, topic: str, *, partition: int, generation: int) -> None:
+    def __init__(self, joining: PlannedRekey, topic: str, *, partition: int, generation: int) -> None:
         """``joining`` is what reads the copies, ``topic`` that of the side."""
         assert joining.join is not None
         self._join = joining.join

@@ -5,12 +5,12 @@ from collections import Counter
 import numpy as np
 
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
 from fluvial.engine.rows import Late
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import StageBatch
 from fluvial.plan.fingerprints import rekey_fingerprint
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.buffer import EventBuffer
 from fluvial.stream_apps.operators.join.inputs import is_right
@@ -52,7 +52,7 @@ class JoinOperator:
         repairs: None if the pipeline drops late events.
     """
 
-    def __init__(self, pipeline: Pipeline, *, partition: int, generation: int, upstream_partitions: int) -> None:
+    def __init__(self, pipeline: PlannedPipeline, *, partition: int, generation: int, upstream_partitions: int) -> None:
         """``upstream_partitions`` is the number of partitions of both sides together."""
         assert pipeline.rekey is not None
         assert pipeline.rekey.join is not None

@@ -8,10 +8,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, RecordColumns
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.layout import Table, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.operators.windows.repair.state import MOST_ENTRIES_PER_JOB, Settlement
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of
 
@@ -36,14 +36,14 @@ class JoinJob:
         index: a copy of the partition's index.
     """
 
-    rekey: Rekey
+    rekey: PlannedRekey
     partition: int
     generation: int
     entries: Table
     index: TimeIndex
 
     @property
-    def pipeline(self) -> Pipeline:
+    def pipeline(self) -> PlannedPipeline:
         """The pipeline, with the topic of both sides as its source."""
         assert self.rekey.selection is not None
         return self.rekey.selection
@@ -54,7 +54,7 @@ class JoinRepairs:
 
     finds_keys_first = False
 
-    def __init__(self, rekey: Rekey, partition: int, generation: int) -> None:
+    def __init__(self, rekey: PlannedRekey, partition: int, generation: int) -> None:
         assert rekey.join is not None
         self._rekey = rekey
         self._event_time = rekey.join.left.event_time

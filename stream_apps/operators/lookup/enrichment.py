@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, RecordColumns, is_null
 from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.keys import as_key_text
 from fluvial.engine.layout import EVENT, FILTERED, FOREVER, Table
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.lookup.table import NO_VERSION, LookupTable
 from fluvial.stream_apps.validation import take_batch
@@ -51,11 +51,11 @@ class Lookups:
     starts: Mapping[tuple[str, str], int] = field(default_factory=dict)
     read_new: Callable[[LookupTable], None] = lambda _: None
 
-    def tables_of(self, pipeline: Pipeline) -> tuple[LookupTable, ...]:
+    def tables_of(self, pipeline: PlannedPipeline) -> tuple[LookupTable, ...]:
         """Return the table of each lookup that a pipeline joins."""
         return tuple(self.tables.get(lookup.name) or LookupTable(lookup) for lookup in pipeline.join)
 
-    def newest_join(self, pipeline: Pipeline) -> "Enrichment":
+    def newest_join(self, pipeline: PlannedPipeline) -> "Enrichment":
         """Return the join with all versions that have been read."""
         tables = self.tables_of(pipeline)
         return Enrichment(pipeline, tables, tuple(table.end for table in tables))
@@ -68,7 +68,7 @@ NO_LOOKUPS = Lookups()
 class Enrichment:
     """The join of a pipeline with each of its lookups at a fixed position."""
 
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     tables: tuple[LookupTable, ...]
     positions: tuple[int, ...]
 
@@ -124,7 +124,7 @@ class LookupChange(NamedTuple):
 class LiveEnrichment:
     """Follows the marks of one partition. ``unmatched`` counts the events that it has left without a key. Not thread-safe."""
 
-    def __init__(self, pipeline: Pipeline, lookups: Lookups) -> None:
+    def __init__(self, pipeline: PlannedPipeline, lookups: Lookups) -> None:
         self._lookups = lookups
         starts = tuple(lookups.starts.get((pipeline.name, lookup.name), 0) for lookup in pipeline.join)
         self.current = Enrichment(pipeline, lookups.tables_of(pipeline), starts)
@@ -215,7 +215,7 @@ def with_lookup_fields(lookups: Sequence[Lookup], batch: StageBatch) -> StageBat
     return batch
 
 
-def filter_unmatched(pipeline: Pipeline, batch: StageBatch) -> StageBatch:
+def filter_unmatched(pipeline: PlannedPipeline, batch: StageBatch) -> StageBatch:
     """Filter the events that the join has left without a key. They are not invalid: a later version may give them one."""
     required = [name for name in (*pipeline.key, pipeline.value) if name in pipeline.fields_after_join]
     if not required:
@@ -246,7 +246,7 @@ def _marks(records: RecordColumns, batch: StageBatch, table: LookupTable) -> lis
     return list(zip(ticks[is_mark].tolist(), positions.values[rows[is_mark]].tolist(), strict=True))
 
 
-def _times(pipeline: Pipeline, batch: StageBatch) -> I64:
+def _times(pipeline: PlannedPipeline, batch: StageBatch) -> I64:
     return batch.events.longs(pipeline.event_time).values
 
 

@@ -4,13 +4,13 @@ import numpy as np
 
 from fluvial.columnar.columns import longs, repeat_text
 from fluvial.columnar.records import Column, RecordColumns, Spans
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.rows import Late
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline
 
 
 def late_events(
-    pipeline: Pipeline, generation: int, records: RecordColumns, batch: StageBatch, late: Late
+    pipeline: PlannedPipeline, generation: int, records: RecordColumns, batch: StageBatch, late: Late
 ) -> tuple[Spans, dict[str, Column]]:
     """Return the record keys and the columns of ``fluvial.LateEvent``. ``records`` contain those of the batch."""
     offsets = batch.offset[late.record]

@@ -8,12 +8,12 @@ import numpy as np
 
 from fluvial.aggregates.named import state_column
 from fluvial.columnar.records import Column, Longs, Spans, before_offset, take
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine.changed_keys import ChangeTimer
 from fluvial.engine.layout import EVENT
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.plan.fingerprints import pipeline_fingerprint
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.previews import previews_in
 from fluvial.stream_apps.operators.alerts.corrections.messages import can_have_unmet_keys, requests_with_fields
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, LiveEnrichment, LookupChange, Lookups
@@ -34,7 +34,7 @@ COPIED_BYTES_PER_SECOND = 20e6
 FORGET_EVERY_OFFSETS = 1 << 16
 
 
-def exported_states(forwards: Iterable[Rekey]) -> frozenset[str]:
+def exported_states(forwards: Iterable[PlannedRekey]) -> frozenset[str]:
     """Return the aggregates of a pipeline whose states the readers of its rows merge."""
     rollups = [rekey.selection for rekey in forwards if rekey.selection is not None]
     return frozenset(name for rollup in rollups for name in rollup.named_aggregates.merged_columns())
@@ -58,8 +58,8 @@ class WindowOperator:
 
     def __init__(
         self,
-        pipeline: Pipeline,
-        forwards: tuple[Rekey, ...],
+        pipeline: PlannedPipeline,
+        forwards: tuple[PlannedRekey, ...],
         *,
         partition: int,
         generation: int,

@@ -8,11 +8,11 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.columns import concat_columns, longs, repeat_text
 from fluvial.columnar.records import I64, Column, EventColumns, take
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import EVENT, NO_TIME
 from fluvial.engine.snapshots import State, part_of, with_prefix
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
 from fluvial.stream_apps.repair.ranges import combine
 from fluvial.stream_apps.repair.versions import PREVIEW
@@ -29,7 +29,7 @@ class Previews:
     ``newest`` is the offset of the newest preview, and −1 before the first one.
     """
 
-    def __init__(self, pipeline: Pipeline, generation: int) -> None:
+    def __init__(self, pipeline: PlannedPipeline, generation: int) -> None:
         self.newest = -1
         self._pipeline = pipeline
         self._generation = generation

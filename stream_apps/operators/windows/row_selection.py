@@ -7,9 +7,9 @@ import numpy as np
 
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import RecordColumns
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_VERSION
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction
@@ -18,13 +18,13 @@ from fluvial.stream_apps.repair.versions import RETRACTION, is_correction
 Corrections = Literal["filter", "keep"]
 
 
-def live_corrections(pipeline: Pipeline) -> Corrections:
+def live_corrections(pipeline: PlannedPipeline) -> Corrections:
     """Return what live windows do. Only `Latest` applies corrections itself: each is newer than the row that it replaces."""
-    return "keep" if pipeline.late == "repair" and not pipeline.window.has_history else "filter"
+    return "keep" if pipeline.late == "repair" and pipeline.window.keeps_only_newest else "filter"
 
 
 def new_selection(
-    pipeline: Pipeline, corrections: Corrections, *, generation: int, upstream_partitions: int
+    pipeline: PlannedPipeline, corrections: Corrections, *, generation: int, upstream_partitions: int
 ) -> Selection:
     """Return the selection of any pipeline."""
     if pipeline.reads_rows:
@@ -36,7 +36,7 @@ class RowSelection(Selection):
     """Corrections are published at any time, so they take no part in recognising repeated copies by their order."""
 
     def __init__(
-        self, pipeline: Pipeline, corrections: Corrections, *, generation: int, upstream_partitions: int
+        self, pipeline: PlannedPipeline, corrections: Corrections, *, generation: int, upstream_partitions: int
     ) -> None:
         super().__init__(pipeline, generation=generation, upstream_partitions=upstream_partitions)
         self._corrections = corrections

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 import numpy as np
 
 from fluvial.columnar.records import I64, Mask
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import FOREVER, NO_TIME
 from fluvial.engine.windows import Aggregation
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.alerts.corrections.messages import has_row_rules
 from fluvial.stream_apps.operators.protocol import Follower
@@ -23,11 +23,11 @@ from fluvial.transport.record_batches import TICK_HEADER
 LIVE_MS = 60_000
 
 
-def is_closed_by_ticks(plan: TopicPlan, pipeline: Pipeline) -> bool:
+def is_closed_by_ticks(plan: TopicPlan, pipeline: PlannedPipeline) -> bool:
     """Return whether workers close the windows of a pipeline's silent keys."""
     has_readers = pipeline.name in plan.forwards or has_row_rules(plan, pipeline)
-    loses_late_events = any(p.time == "key" and p.window.has_history and not p.is_repaired for p in plan.pipelines)
-    return pipeline.time == "key" and has_readers and pipeline.window.has_history and not loses_late_events
+    loses_late_events = any(p.time == "key" and p.window.becomes_final and not p.is_repaired for p in plan.pipelines)
+    return pipeline.time == "key" and has_readers and pipeline.window.becomes_final and not loses_late_events
 
 
 def closing_ticks(

@@ -7,10 +7,10 @@ from typing import Any
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import ConfigResource
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import TransportError
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import field_kind, without_null
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import admin_client
@@ -70,7 +70,7 @@ def date_text(ms: int) -> str:
         return "indefinitely"
 
 
-def columns_naming(catalog: Catalog, pipeline: Pipeline, field: str) -> Iterator[str]:
+def columns_naming(catalog: Catalog, pipeline: PlannedPipeline, field: str) -> Iterator[str]:
     """Yield the aggregates of a pipeline that can name an id among others, such as a list of the most active authors."""
     types = {
         column["name"]: without_null(column["type"]) for column in catalog.schema_of(pipeline.result_topic)["fields"]

@@ -26,11 +26,11 @@ from fluvial.correct.erase.remaining import (
 )
 from fluvial.correct.erase.tables import ExpectedRows, SubjectTables, TableRows
 from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import FluvialError
 from fluvial.log.sources import TopicSource
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.query import describe_tables
@@ -246,7 +246,7 @@ class Erasure:
                     offsets = events.longs("source_offset").values
                 self._expected.add(pipeline, events.columns, rows, time_field, offsets)
 
-    def _affected_pipelines(self) -> list[Pipeline]:
+    def _affected_pipelines(self) -> list[PlannedPipeline]:
         """Return the pipelines whose rows are computed from records with the id."""
         return [
             p for p in self._catalog.pipelines if self._topics_with_id.intersection(upstream_topics(self._catalog, p))

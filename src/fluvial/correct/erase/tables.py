@@ -21,10 +21,10 @@ from cassandra.query import SimpleStatement
 from fluvial.columnar.arrow import key_value
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Longs, Spans
 from fluvial.correct.erase.topics import Subject
-from fluvial.declare.pipelines import Pipeline
 from fluvial.log.replays import MissingReplaysError, ReplayRecords
 from fluvial.log.versions import generation_of, last_version, version_of
 from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable, key_text, parse_key
 from fluvial.query.tables import all_series, catalogues_of
 from fluvial.sinks.rows import time_buckets
@@ -87,7 +87,7 @@ class TableRows:
 class SubjectTables:
     """The rows of one subject in a keyspace. Blocking; all methods raise the driver's errors."""
 
-    def __init__(self, session: Any, subject: Subject, pipelines: Sequence[Pipeline]) -> None:
+    def __init__(self, session: Any, subject: Subject, pipelines: Sequence[PlannedPipeline]) -> None:
         self._session = session
         self._subject = subject
         self._pipelines = pipelines
@@ -207,7 +207,12 @@ class ExpectedRows:
         self.newest_ms = EARLIEST_MS
 
     def add(
-        self, pipeline: Pipeline, columns: Mapping[str, Column], rows: I64, time_field: str, offsets: I64 | None = None
+        self,
+        pipeline: PlannedPipeline,
+        columns: Mapping[str, Column],
+        rows: I64,
+        time_field: str,
+        offsets: I64 | None = None,
     ) -> None:
         """Add the windows of some events or rows that are the pipeline's input or output.
 

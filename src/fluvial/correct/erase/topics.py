@@ -14,9 +14,9 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource, load_schema
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
 from fluvial.declare.joins import RIGHT_PREFIX
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.query import parse_key
 from fluvial.stream_apps.operators.alerts.corrections.messages import requests_with_fields
@@ -32,7 +32,7 @@ class Subject:
     field: str
     ids: frozenset[str]
 
-    def owns_alert(self, pipelines: Iterable[Pipeline], pipeline_name: str, key: str) -> bool:
+    def owns_alert(self, pipelines: Iterable[PlannedPipeline], pipeline_name: str, key: str) -> bool:
         """Return whether an alert with this pipeline and key text is about the subject."""
         fields = next((pipeline.key for pipeline in pipelines if pipeline.name == pipeline_name), ())
         return any(name == self.field and part in self.ids for name, part in zip(fields, parse_key(key), strict=False))
@@ -93,7 +93,7 @@ def _copy_of(name: str, topics: Mapping[str, SearchedTopic]) -> SearchedTopic | 
     return topics.get(name.removesuffix(SOURCE_SUFFIX + DEAD_LETTER_SUFFIX))
 
 
-def upstream_topics(catalog: Catalog, pipeline: Pipeline) -> Iterator[str]:
+def upstream_topics(catalog: Catalog, pipeline: PlannedPipeline) -> Iterator[str]:
     """Yield the topics from which the rows of a pipeline are computed, back to the events."""
     yield pipeline.source
     if pipeline.rekey is not None:
@@ -107,7 +107,7 @@ class RecordMatcher:
     """Finds the records of a subject in one topic, in Kafka or in an archive."""
 
     def __init__(
-        self, topic: SearchedTopic, subject: Subject, pipelines: Collection[Pipeline], schemas: SchemaSource
+        self, topic: SearchedTopic, subject: Subject, pipelines: Collection[PlannedPipeline], schemas: SchemaSource
     ) -> None:
         self.topic = topic
         self._subject = subject

@@ -7,11 +7,11 @@ from fluvial.aggregates.named import NamedAggregates
 from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.steps import writer_of
 from fluvial.declare.alert_rules import AlertRule
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.descriptions import DIGEST, declaration_digest, describe_pipeline
 from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint, rule_fingerprint
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.transport.deployment import Rebuild
@@ -19,7 +19,7 @@ from fluvial.transport.deployment import Rebuild
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
 
 
-def has_state(pipeline: Pipeline, deployed: Deployed) -> bool:
+def has_state(pipeline: PlannedPipeline, deployed: Deployed) -> bool:
     """Return whether workers have computed a pipeline, or a rebuild of it has begun."""
     rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is not None:
@@ -27,7 +27,7 @@ def has_state(pipeline: Pipeline, deployed: Deployed) -> bool:
     return any(any(deployed.stored(name)) for name in (pipeline.name, f"rekey:{pipeline.repartition_topic}"))
 
 
-def pipeline_changes(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed) -> list[str]:
+def pipeline_changes(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> list[str]:
     """Return why the state of a pipeline cannot be continued; nothing if it can, or if there is none."""
     reasons = []
     if _is_declared_otherwise(pipeline, plan, deployed):
@@ -40,7 +40,9 @@ def pipeline_changes(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed) ->
     return reasons + list(_retention_overtakes(pipeline, deployed))
 
 
-def keeps_its_columns(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed, new_columns: Collection[str]) -> bool:
+def keeps_its_columns(
+    pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed, new_columns: Collection[str]
+) -> bool:
     """Return whether the workers have computed this declaration, except for the aggregates of some new columns."""
     aggregates = pipeline.aggregates
     names = [name for name in aggregates if name not in new_columns]
@@ -55,7 +57,7 @@ def keeps_its_columns(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed, n
         return False
 
 
-def rekey_changes(rekey: Rekey, deployed: Deployed) -> list[str]:
+def rekey_changes(rekey: PlannedRekey, deployed: Deployed) -> list[str]:
     """Return why the copies in a declared rekeyed topic no longer follow from its declaration."""
     rebuild = deployed.deployment.rebuilds.get(rekey.topic)
     is_changed = _copies_differ(rekey, deployed) or (rebuild is not None and rebuild.digest != digest_of(rekey))
@@ -90,7 +92,7 @@ def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
     return None
 
 
-def removed_pipelines(declared: Iterable[Pipeline], deployed: Deployed) -> list[str]:
+def removed_pipelines(declared: Iterable[PlannedPipeline], deployed: Deployed) -> list[str]:
     """Return the pipelines that have a state but are no longer declared."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
@@ -120,7 +122,7 @@ def rule_notes(plans: Mapping[str, TopicPlan], declared: Iterable[AlertRule], de
     ]
 
 
-def _is_declared_otherwise(pipeline: Pipeline, plan: TopicPlan, deployed: Deployed) -> bool:
+def _is_declared_otherwise(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> bool:
     name, rebuild = pipeline.name, deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is not None and rebuild.status != "removed" and rebuild.digest != declaration_digest(pipeline):
         return True
@@ -139,14 +141,14 @@ def _is_declared_otherwise(pipeline: Pipeline, plan: TopicPlan, deployed: Deploy
     )
 
 
-def _copies_differ(rekey: Rekey, deployed: Deployed) -> bool:
+def _copies_differ(rekey: PlannedRekey, deployed: Deployed) -> bool:
     fingerprint = rekey_fingerprint(rekey)
     return any(
         not fingerprint.matches(s.fingerprint) for s in deployed.current(f"rekey:{rekey.topic}", reader_of(rekey))
     )
 
 
-def _rule_changes(rule: AlertRule, pipeline: Pipeline, deployed: Deployed) -> list[str]:
+def _rule_changes(rule: AlertRule, pipeline: PlannedPipeline, deployed: Deployed) -> list[str]:
     fingerprint, rebuild = rule_fingerprint(rule), deployed.deployment.rebuilds.get(pipeline.name)
     digests = [state.fingerprint for state in deployed.current(f"alert:{rule.name}", pipeline.name)]
     if rebuild is not None and rule.name in rebuild.rules:
@@ -166,7 +168,7 @@ def _is_ahead(rule: AlertRule, topic: str, deployed: Deployed) -> bool:
     return rule.since is not None and (newest_ms is None or ms_from_datetime(rule.since) > newest_ms)
 
 
-def _retention_overtakes(pipeline: Pipeline, deployed: Deployed) -> Iterator[str]:
+def _retention_overtakes(pipeline: PlannedPipeline, deployed: Deployed) -> Iterator[str]:
     """Yield a reason if records that an unfinished rebuild still needs have been deleted."""
     rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is None or rebuild.status != "log" or not rebuild.topic:
@@ -175,7 +177,7 @@ def _retention_overtakes(pipeline: Pipeline, deployed: Deployed) -> Iterator[str
         yield from _deleted_before_reading(pipeline, part, deployed)
 
 
-def _deleted_before_reading(pipeline: Pipeline, rebuild: Rebuild, deployed: Deployed) -> Iterator[str]:
+def _deleted_before_reading(pipeline: PlannedPipeline, rebuild: Rebuild, deployed: Deployed) -> Iterator[str]:
     first_copies = (*pipeline.copy_topics, pipeline.source)[0]
     operator = pipeline.name if rebuild.topic == pipeline.source else f"rekey:{first_copies}"
     states = deployed.current(operator, pipeline.name)

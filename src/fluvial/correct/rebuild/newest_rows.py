@@ -7,19 +7,19 @@ import numpy as np
 
 from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import I64, RecordColumns, before_offset
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.keys import key_spans
 from fluvial.log.sources import LogSource
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.sinks.rows import result_timestamps
 from fluvial.stream_apps.repair.ranges import combine, find, hash_keys
 from fluvial.transport.erased import select_records
 
 
-def row_versions(pipeline: Pipeline, decoder: Decoder, records: RecordColumns) -> I64:
+def row_versions(pipeline: PlannedPipeline, decoder: Decoder, records: RecordColumns) -> I64:
     """Return int64[3, n]: a hash of the primary key, the write timestamp and the offset of the rows and deletions."""
     rows = decoder.decode(records)
     codes = hash_keys(key_spans(rows.columns, pipeline.key))
-    if pipeline.window.has_history:
+    if not pipeline.window.keeps_only_newest:
         codes = combine(codes, rows.longs("window_start").values)
     versions: I64 = np.stack([codes, result_timestamps(rows.columns, 0).written, records.offset])[:, rows.ok]
     return versions
@@ -34,7 +34,7 @@ def newest_of_several(versions: I64) -> I64:
 
 
 async def read_newest_of_several(
-    source: LogSource, pipeline: Pipeline, decoder: Decoder, partition: int, stretch: tuple[int, int]
+    source: LogSource, pipeline: PlannedPipeline, decoder: Decoder, partition: int, stretch: tuple[int, int]
 ) -> AsyncIterator[RecordColumns]:
     """Yield those records from an offset range of a result topic. This takes 24 bytes per record, and as much for sorting.
 

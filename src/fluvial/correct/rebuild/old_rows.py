@@ -16,8 +16,8 @@ from fluvial.columnar.records import Column
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows, numbers
 from fluvial.correct.replay.recompute import WindowRange
 from fluvial.correct.replay.side_tables import as_columns
-from fluvial.declare.pipelines import Pipeline
 from fluvial.log.versions import MAX_OFFSET
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.row_schemas import RecordSchema
 from fluvial.settings import Settings
@@ -47,7 +47,12 @@ class OldRows:
         self._is_earliest_exact = False
 
     def delete(
-        self, pipeline: Pipeline, plan: TopicPlan, schema: RecordSchema, encoder: Encoder, report: Callable[[int], None]
+        self,
+        pipeline: PlannedPipeline,
+        plan: TopicPlan,
+        schema: RecordSchema,
+        encoder: Encoder,
+        report: Callable[[int], None],
     ) -> int:
         """Publish their deletion, reporting the number so far, and return it. ``schema`` and ``encoder`` are the result topic's.
 

@@ -24,10 +24,9 @@ from fluvial.correct.rebuild.replays import needs_written_rows, replays_to_repea
 from fluvial.correct.rebuild.steps import Step, with_dependents
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
 from fluvial.correct.replay.recompute import WindowRange
-from fluvial.declare.pipelines import Pipeline, Rekey
-from fluvial.declare.windows import AlignedWindow
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.producers.external.positions import read_positions
 from fluvial.provision.alterations import TableChange, compare_table
 from fluvial.provision.tables import table_spec
@@ -264,7 +263,7 @@ class _ChangePlanner:
         self._catalog.select(",".join(named))  # fails for unknown names
         for name, step in self._steps.items():
             declared = step.declared
-            if isinstance(declared, Rekey):
+            if isinstance(declared, PlannedRekey):
                 reasons = rekey_changes(declared, self._deployed)
             else:
                 reasons = pipeline_changes(declared, self._plans[declared.source], self._deployed)
@@ -304,7 +303,7 @@ class _ChangePlanner:
         """Return whether new copies are the only reasons. A new pipeline then stays one: it has no rows to protect."""
         return set(reasons) <= set(map(_copy_reason, self._new_copies))
 
-    def _has_same_rows(self, pipeline: Pipeline) -> bool:
+    def _has_same_rows(self, pipeline: PlannedPipeline) -> bool:
         """Return whether a rebuild of a pipeline would only repeat its rows, possibly with more columns."""
         rebuild, new_columns = self._deployment.rebuilds.get(pipeline.name), self._tables[pipeline.name].added
         ends = dict(enumerate(rebuild.end_offsets)) if rebuild and rebuild.topic == pipeline.source else {}
@@ -334,16 +333,16 @@ class _ChangePlanner:
         return next((topic for topic in topics if topic in self._emptied), topics[0])
 
     def _repeated_replays(self, step: Step) -> int:
-        if not isinstance(step.declared, Pipeline):
+        if not isinstance(step.declared, PlannedPipeline):
             return 0
         return len(replays_to_repeat(step.declared, self._rows.replays(step.name), None))
 
-    def _compare_table(self, pipeline: Pipeline) -> TableChange:
+    def _compare_table(self, pipeline: PlannedPipeline) -> TableChange:
         spec = table_spec(pipeline, self._catalog.schema_of(pipeline.result_topic))
         generation = self._deployment.generation(pipeline.name)
         return compare_table(self._rows.session, self._settings.cassandra.keyspace, spec, generation)
 
-    def _summary(self, pipeline: Pipeline) -> TableSummary | None:
+    def _summary(self, pipeline: PlannedPipeline) -> TableSummary | None:
         if pipeline.name not in self._summaries:
             ends = self._deployed.log(pipeline.source).end_offsets
             self._summaries[pipeline.name] = self._rows.summarise(pipeline.name, ends)
@@ -353,7 +352,7 @@ class _ChangePlanner:
 
     def _plan_rebuild(self, step: Step, reasons: Sequence[str]) -> Rebuild:
         pipeline, event_topic = step.declared, self._event_topic(step)
-        if isinstance(pipeline, Pipeline) and event_topic in self._emptied:
+        if isinstance(pipeline, PlannedPipeline) and event_topic in self._emptied:
             self._summary(pipeline)
         generation = self._next_generation(step)
         rebuild = self._rebuilds.plan(step, generation - self._settings.worker.generation)
@@ -361,7 +360,7 @@ class _ChangePlanner:
         if any(copy.cut for copy in copies) and not self._options.incomplete:
             # The new copy begins at offset 0, so later rebuilds would take it for complete.
             rebuild = replace(rebuild, lost_log=rebuild.horizon)
-        if isinstance(pipeline, Rekey):
+        if isinstance(pipeline, PlannedRekey):
             return replace(rebuild, horizon=None) if self._options.incomplete else rebuild
         limit = rebuild.horizon
         if (summary := self._summaries.get(step.name)) is not None:
@@ -373,7 +372,9 @@ class _ChangePlanner:
             boundary = self._rows.common_boundary(pipeline, limit.complete_from)
             limit = replace(limit, complete_from=boundary or limit.complete_from)
         self._rebuilds.limits[step.name] = limit
-        rebuild = replace(rebuild, combines_partitions=pipeline.source in self._widened and pipeline.window.has_history)
+        rebuild = replace(
+            rebuild, combines_partitions=pipeline.source in self._widened and pipeline.window.is_repairable
+        )
         if limit is None:
             return rebuild
         if self._options.incomplete or step.name in self._added:
@@ -397,18 +398,17 @@ class _ChangePlanner:
         used += [self._settings.worker.generation + state.raised_by for state in self._deployed.stored(name)]
         return max(current if name in self._added else current + 1, max(used) + 1)
 
-    def _horizon_of_lost_log(self, pipeline: Pipeline, topic: str, summary: TableSummary) -> Horizon:
+    def _horizon_of_lost_log(self, pipeline: PlannedPipeline, topic: str, summary: TableSummary) -> Horizon:
         """Return the horizon that protects the rows of a lost log, unless their events were published again."""
         deleted_until = min(summary.last_end, now_ms(), self._rebuilds.restart_ms(topic)) - 1
         horizon = horizon_of(pipeline, Cut(deleted_until, deleted_until, deleted_until))
         open_from = max(summary.first_open_start, deleted_until - pipeline.idle_timeout_ms)
         return replace(horizon, skipped_before=min(horizon.skipped_before, open_from))
 
-    def _has_other_windows(self, pipeline: Pipeline) -> bool:
+    def _has_other_windows(self, pipeline: PlannedPipeline) -> bool:
         """Return whether the table keeps rows whose windows may overlap the new ones."""
         window, stored = pipeline.window, self._deployed.description(pipeline.name).get("window")
-        is_tiled = isinstance(window, AlignedWindow) and window.windows_per_instant == 1
-        return is_tiled and stored != window.describe() and not self._tables[pipeline.name].replaced_because
+        return window.is_tiled and stored != window.describe() and not self._tables[pipeline.name].replaced_because
 
     def _removal(self, name: str) -> Rebuild:
         before = self._deployment.rebuilds.get(name, Rebuild("", 0))
@@ -425,7 +425,7 @@ class _ChangePlanner:
 
     def _describe(self, step: Step, rebuild: Rebuild, reasons: Sequence[str]) -> Change:
         generation, pipeline = self._settings.worker.generation + rebuild.raised_by, step.declared
-        if isinstance(pipeline, Rekey):
+        if isinstance(pipeline, PlannedRekey):
             effect = f"create the topic again, and copy {pipeline.source} to it"
             return Change(step.name, "rebuild", generation, tuple(reasons), (effect,))
         is_added = step.name in self._added
@@ -462,7 +462,7 @@ class _ChangePlanner:
         elif limit and step.name in self._added:
             yield f"windows before {iso_from_ms(limit.complete_from)} may lack events that are gone"
 
-    def _rebuild_effects(self, pipeline: Pipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _rebuild_effects(self, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
         if pipeline.is_repaired:
             yield "repair late events again"
         if count := self._repeated_replays(self._steps[pipeline.name]):
@@ -474,13 +474,13 @@ class _ChangePlanner:
         if rebuild.rules:
             yield f"evaluate {', '.join(rebuild.rules)} again: receivers of alerts are notified again"
 
-    def _losses(self, step: Step, pipeline: Pipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _losses(self, step: Step, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
         table, limit = self._tables[step.name], self._rebuilds.limits[step.name]
         for column in table.dropped:
             yield f"the values of column {column}"
         if table.replaced_because and (count := self._count_irreplaceable(step, limit)):
             yield f"{count:,} rows whose events are gone. To keep them, give the pipeline another table name"
-        if not pipeline.window.has_history and pipeline.source in self._widened:
+        if pipeline.window.keeps_only_newest and pipeline.source in self._widened:
             yield "a key that has moved can keep the row of its former partition, until a rebuild without these records"
         if self._options.workers_lack_archive and pipeline.is_repaired and self._uses_archive(step.name):
             yield "late events of the archived windows, unless the workers have the setting worker.archive"
@@ -491,13 +491,13 @@ class _ChangePlanner:
         boundary = iso_from_ms(limit.complete_from)
         if rebuild.horizon is None:
             yield f"complete rows before {boundary} can be replaced by incomplete ones"
-        elif pipeline.window.has_history and limit.complete_from > self._newest_ms(step):
+        elif pipeline.window.has_time_bucket and limit.complete_from > self._newest_ms(step):
             yield (
                 f"windows that are still open count no more events until {boundary}, because their first ones are gone. "
                 "--incomplete continues them with the remaining events"
             )
 
-    def _incomplete_rows(self, step: Step, pipeline: Pipeline, rebuild: Rebuild) -> Iterator[str]:
+    def _incomplete_rows(self, step: Step, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
         """Yield why complete rows would be replaced by incomplete ones, although their events are there."""
         if not self._options.waits:
             yield (
@@ -543,7 +543,7 @@ class _ChangePlanner:
             "finish",
             self._deployment.generation(step.name),
             ("its rebuild has begun",),
-            effects if isinstance(step.declared, Pipeline) else ("copy its records again",),
+            effects if isinstance(step.declared, PlannedPipeline) else ("copy its records again",),
             iso_from_ms(rebuild.horizon.complete_from) if rebuild.horizon else None,
         )
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 from fluvial.correct.rebuild.deployed import Deployed, read_logs
 from fluvial.correct.rebuild.steps import Step
-from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.transport.admin import partition_counts
@@ -116,7 +116,7 @@ class RebuildProgress:
 def _operators(step: Step) -> list[tuple[str, str]]:
     """Return the names of a step's operators, each with the topic that it reads."""
     declared = step.declared
-    if not isinstance(declared, Pipeline):
+    if not isinstance(declared, PlannedPipeline):
         return [(f"rekey:{step.name}", step.input_topic)]
     topics = declared.copy_topics
     copying = [(f"rekey:{topics[0]}", topic) for topic in step.input_topics] if topics else []

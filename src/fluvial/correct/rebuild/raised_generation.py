@@ -11,11 +11,11 @@ from fluvial.correct.rebuild.deployed import Deployed, read_deployed
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
 from fluvial.correct.rebuild.replays import replays_to_repeat
 from fluvial.correct.rebuild.stored_rows import StoredRows
-from fluvial.declare.pipelines import Rekey
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedRekey
 from fluvial.settings import Settings
 from fluvial.transport.deployment import (
     DeploymentRecord,
@@ -100,7 +100,7 @@ def _plan_all(planner: RebuildPlanner, deployed: Deployed) -> dict[str, Rebuild]
     rebuilds = {}
     for name, step in planner.steps.items():
         raised_by = deployed.deployment.raised_by(name)
-        if isinstance(step.declared, Rekey):
+        if isinstance(step.declared, PlannedRekey):
             # Its topic keeps the earlier copies, which its readers read again.
             rebuilds[name] = Rebuild(
                 digest_of(step.declared), raised_by, "done", horizon=deployed.deployment.horizon(name)

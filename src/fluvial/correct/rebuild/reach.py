@@ -19,10 +19,9 @@ from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import I64, before_offset
 from fluvial.correct.rebuild.deployed import Deployed, Log
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.engine.hashing import Interner
 from fluvial.log.sources import ArchiveSource, LogSource, TopicSource
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS
@@ -68,7 +67,7 @@ class Reach:
     archive: str = ""
 
 
-def horizon_of(pipeline: Pipeline, cut: Cut, source: Pipeline | None = None) -> Horizon:
+def horizon_of(pipeline: PlannedPipeline, cut: Cut, source: PlannedPipeline | None = None) -> Horizon:
     """Return the horizon of a pipeline. ``source`` is the pipeline whose rows it reads; then ``cut`` is about these rows."""
     deleted_until, skipped_before = cut.deleted_until, cut.deleted_until - pipeline.lateness_ms
     if pipeline.named_aggregates.ordered():  # a window also depends on the key's last event before it
@@ -76,8 +75,8 @@ def horizon_of(pipeline: Pipeline, cut: Cut, source: Pipeline | None = None) -> 
         skipped_before = cut.baselines_from
     if pipeline.stream_join is not None:  # a deleted right event may match left events that are this much later
         deleted_until += pipeline.stream_join.before_ms
-    if isinstance(pipeline.window, Session):
-        deleted_until += pipeline.window.gap_ms
+    if pipeline.window.is_merging:
+        deleted_until += pipeline.window.merge_gap_ms
     return Horizon(skipped_before, pipeline.window.next_start(deleted_until + 1))
 
 

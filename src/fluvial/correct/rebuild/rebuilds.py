@@ -10,11 +10,11 @@ from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.reach import Cut, Reach, ReachFinder, cut_of_rows, earliest_event, horizon_of
 from fluvial.correct.rebuild.steps import Step, plan_steps
 from fluvial.correct.rebuild.stored_rows import LATEST_MS, StoredRows
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.log.sources import ArchiveSource, TopicSource
 from fluvial.plan.descriptions import DIGEST, declaration_digest
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.settings import Settings
 from fluvial.transport.deployment import Horizon, Rebuild, RightInput
 
@@ -100,7 +100,9 @@ class RebuildPlanner:
         nearest = self.steps[step.upstream[-1]] if step.upstream else None
         before = self._deployed.deployment.rebuilds.get(step.name)
         rebuild = Rebuild(
-            declaration_digest(step.declared) if isinstance(step.declared, Pipeline) else digest_of(step.declared),
+            declaration_digest(step.declared)
+            if isinstance(step.declared, PlannedPipeline)
+            else digest_of(step.declared),
             raised_by,
             keeps_below=before.keeps_below if before else 0,
             lost_log=before.lost_log if before else None,
@@ -137,19 +139,19 @@ class RebuildPlanner:
             return own
         # A rekeyed topic only has what the last rebuild of its writer has copied.
         writer = self._deployed.deployment.horizon(nearest.name) if self._plans[step.input_topic].upstream else None
-        if isinstance(nearest.declared, Rekey):
+        if isinstance(nearest.declared, PlannedRekey):
             return widest(own, self._limit_behind(step, nearest, writer))
         return self._limit_behind(step, nearest, widest(self._horizon(nearest, cut) if cut else None, writer))
 
     def _limit_behind(self, step: Step, nearest: Step | None, upstream: Horizon | None) -> Horizon | None:
         if upstream is None:
             return None
-        source = nearest.declared if nearest and isinstance(nearest.declared, Pipeline) else None
+        source = nearest.declared if nearest and isinstance(nearest.declared, PlannedPipeline) else None
         own = self._horizon(step, cut_of_rows(upstream), source)
         return replace(own, skipped_before=min(own.skipped_before, upstream.skipped_before))
 
-    def _horizon(self, step: Step, cut: Cut, source: Pipeline | None = None) -> Horizon:
-        if isinstance(step.declared, Pipeline):
+    def _horizon(self, step: Step, cut: Cut, source: PlannedPipeline | None = None) -> Horizon:
+        if isinstance(step.declared, PlannedPipeline):
             return horizon_of(step.declared, cut, source)
         readers = [horizon_of(pipeline, cut, source) for pipeline in self._plans[step.name].pipelines]
         needs_baselines = any(pipeline.named_aggregates.ordered() for pipeline in self._plans[step.name].pipelines)

@@ -4,10 +4,9 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from fluvial.correct.replay.recompute import Lateness
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.log.replays import DONE, PARTIAL, ReplayRecord
 from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.planned import PlannedPipeline
 
 
 class EarlierReplay(NamedTuple):
@@ -20,7 +19,7 @@ class EarlierReplay(NamedTuple):
 
 
 def replays_to_repeat(
-    pipeline: Pipeline, records: Sequence[ReplayRecord], generation: int | None
+    pipeline: PlannedPipeline, records: Sequence[ReplayRecord], generation: int | None
 ) -> list[EarlierReplay]:
     """Return the replays that have not been repeated since a rebuild, oldest first.
 
@@ -31,7 +30,7 @@ def replays_to_repeat(
         # A promotion has read no partitions, and cannot be repeated.
         is_correction = record.into_result_topic and record.ends and record.status in (DONE, PARTIAL)
         adds_events = record.across_partitions or (record.lateness != "declared" and not pipeline.is_repaired)
-        if is_correction and adds_events and pipeline.window.has_history:
+        if is_correction and adds_events and pipeline.window.is_repairable:
             lateness: Lateness = int(record.lateness) if record.lateness.isdecimal() else "unlimited"
             times = ms_from_datetime(record.range_begin), ms_from_datetime(record.range_end)
             is_after = generation is not None and record.generation > generation
@@ -39,9 +38,9 @@ def replays_to_repeat(
     return [replay for replay in dict.fromkeys(earlier) if not any(_covers(other, replay) for other in repeated)]
 
 
-def needs_written_rows(pipeline: Pipeline) -> bool:
+def needs_written_rows(pipeline: PlannedPipeline) -> bool:
     """Return whether a replay must wait until a rebuild's rows are in the table: it finds the parts of merged sessions there."""
-    return isinstance(pipeline.window, Session)
+    return pipeline.window.is_merging
 
 
 def _covers(other: EarlierReplay, replay: EarlierReplay) -> bool:

@@ -7,11 +7,11 @@ from confluent_kafka import KafkaException, TopicCollection
 
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.steps import plan_steps, with_dependents
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.errors import FluvialError
 from fluvial.plan.descriptions import declaration_digest
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.settings import Settings
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import (
@@ -47,7 +47,7 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
         and (reason := _mismatch(name, step.declared, catalog, deployment.rebuilds[name]))
     }
     extended = with_dependents(steps, reasons)
-    return {name: reasons[0] for name, reasons in extended.items() if isinstance(steps[name].declared, Pipeline)}
+    return {name: reasons[0] for name, reasons in extended.items() if isinstance(steps[name].declared, PlannedPipeline)}
 
 
 def require_deployed(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
@@ -104,13 +104,13 @@ async def _follow_revisions(settings: Settings, topic: str, revision: int) -> No
                 return
 
 
-def _mismatch(name: str, declared: Pipeline | Rekey, catalog: Catalog, rebuild: Rebuild) -> str:
+def _mismatch(name: str, declared: PlannedPipeline | PlannedRekey, catalog: Catalog, rebuild: Rebuild) -> str:
     if rebuild.status == "removed":
         return "it was removed from the deployment"
     if rebuild.status in ("paused", "archive"):
         return "`fluvial apply` is preparing its rebuild"
     rules = {rule.name: rule_fingerprint(rule).digest for rule in catalog.alerts if rule.pipeline == name}
-    digest = declaration_digest(declared) if isinstance(declared, Pipeline) else digest_of(declared)
+    digest = declaration_digest(declared) if isinstance(declared, PlannedPipeline) else digest_of(declared)
     differing = {own for rule, own in rules.items() if rebuild.rules.get(rule, own) != own} | {digest} - {
         rebuild.digest
     }

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from fluvial.declare.pipelines import Pipeline, Rekey
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import lineage
 from fluvial.stream_apps.rebuilds import reader_of
 
@@ -22,7 +22,7 @@ class Step:
     """
 
     name: str
-    declared: Pipeline | Rekey
+    declared: PlannedPipeline | PlannedRekey
     upstream: tuple[str, ...]
     input_topic: str
     right_topic: str = ""
@@ -33,9 +33,11 @@ class Step:
         return (self.input_topic, self.right_topic) if self.right_topic else (self.input_topic,)
 
 
-def plan_steps(pipelines: Sequence[Pipeline]) -> dict[str, Step]:
+def plan_steps(pipelines: Sequence[PlannedPipeline]) -> dict[str, Step]:
     """Return the steps of some pipelines by name, each after those that it reads."""
-    declared: dict[str, Pipeline | Rekey] = {p.rekey.topic: p.rekey for p in pipelines if p.rekey is not None}
+    declared: dict[str, PlannedPipeline | PlannedRekey] = {
+        p.rekey.topic: p.rekey for p in pipelines if p.rekey is not None
+    }
     declared |= {p.name: p for p in pipelines}
     sources = {p.result_topic: p.source for p in pipelines}
     steps: dict[str, Step] = {}
@@ -45,10 +47,10 @@ def plan_steps(pipelines: Sequence[Pipeline]) -> dict[str, Step]:
             step = declared[name]
             topic = (
                 step.rekey.source
-                if isinstance(step, Pipeline) and step.rekey and step.is_repartitioned
+                if isinstance(step, PlannedPipeline) and step.rekey and step.is_repartitioned
                 else step.source
             )
-            join = step.stream_join if isinstance(step, Pipeline) else None
+            join = step.stream_join if isinstance(step, PlannedPipeline) else None
             inputs = join.topics if join else (sources.get(topic, topic),)
             steps.setdefault(name, Step(name, step, tuple(names[:place]), *inputs))
     return steps
@@ -65,7 +67,7 @@ def with_dependents(
     extended: dict[str, list[str]] = {}
     repeating = set()
     for step in steps.values():
-        is_repartitioned = isinstance(step.declared, Pipeline) and step.declared.is_repartitioned
+        is_repartitioned = isinstance(step.declared, PlannedPipeline) and step.declared.is_repartitioned
         rebuilt = [name for name in step.upstream[-1:] if name in extended]
         inherited = [f"it reads {name}" for name in rebuilt if not (name in repeating and is_repartitioned)]
         if own := [*reasons.get(step.name, ()), *inherited]:
@@ -76,12 +78,12 @@ def with_dependents(
     return extended
 
 
-def writer_of(pipeline: Pipeline) -> str:
+def writer_of(pipeline: PlannedPipeline) -> str:
     """Return the declared rekeyed topic that a pipeline reads, or else its own name."""
     return pipeline.name if pipeline.rekey is None else reader_of(pipeline.rekey)
 
 
-def _steps_of(pipeline: Pipeline, pipelines: Sequence[Pipeline]) -> list[str]:
+def _steps_of(pipeline: PlannedPipeline, pipelines: Sequence[PlannedPipeline]) -> list[str]:
     """Return the pipelines and declared rekeyed topics through which events reach a pipeline, ending with itself."""
     names = [name for step in lineage(pipeline, pipelines) for name in (writer_of(step), step.name)]
     return list(dict.fromkeys(names))

@@ -12,9 +12,9 @@ from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.columnar.records import EARLIEST_MS, I64
 from fluvial.correct.replay.recompute import WindowRange
 from fluvial.correct.replay.writing import scan_rows
-from fluvial.declare.pipelines import Pipeline
 from fluvial.log.replays import ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable, describe_tables
 from fluvial.query.tables import no_answer
 
@@ -91,7 +91,9 @@ class StoredRows:
             TableSummary(max(generations), max(ends), min(*open_starts, max(ends)), has_other_offsets) if ends else None
         )
 
-    def newest_deleted(self, readers: Sequence[Pipeline], first_offsets: Sequence[int], since: int) -> int | None:
+    def newest_deleted(
+        self, readers: Sequence[PlannedPipeline], first_offsets: Sequence[int], since: int
+    ) -> int | None:
         """Return the latest time, from ``since`` on, that records before these offsets had reached in the readers' tables.
 
         Without such a table, return None.
@@ -106,7 +108,7 @@ class StoredRows:
                 newest = int(reached[is_deleted].max(initial=newest))
         return newest if filled else None
 
-    def common_boundary(self, pipeline: Pipeline, start: int) -> int | None:
+    def common_boundary(self, pipeline: PlannedPipeline, start: int) -> int | None:
         """Return a start of the pipeline's windows, from this one on, that lies inside no stored row; None if there is none."""
         length_ms = self.window_ms(pipeline.name) or 0
         for _ in range(BOUNDARY_ATTEMPTS):

@@ -3,15 +3,15 @@
 import numpy as np
 
 from fluvial.columnar.records import I64, Mask, is_null
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import FOREVER, grown
 from fluvial.engine.rows import Rows
+from fluvial.plan.planned import PlannedPipeline
 
 
 class Baselines:
     """Finds the first values of each key. If the log has lost its beginning, their baseline may be lost too."""
 
-    def __init__(self, pipeline: Pipeline, first_offset: int) -> None:
+    def __init__(self, pipeline: PlannedPipeline, first_offset: int) -> None:
         """``first_offset`` is that of the oldest record that the log still has."""
         names = pipeline.named_aggregates.ordered() if first_offset > 0 else []
         # For each aggregate and key, the least end of a window that has a value.

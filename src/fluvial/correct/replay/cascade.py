@@ -9,8 +9,8 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.columnar.records import Column
 from fluvial.correct.replay.recompute import ALL_PARTITIONS
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.plan.graph import DEAD_LETTER, Catalog
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.encoding import TopicEncoders
@@ -26,8 +26,8 @@ def new_encoder(
     catalog: Catalog,
     registry: Registry,
     plan: TopicPlan,
-    pipeline: Pipeline,
-    readers: Iterable[Rekey],
+    pipeline: PlannedPipeline,
+    readers: Iterable[PlannedRekey],
 ) -> CorrectionEncoder:
     """Return an encoder for the corrections of a pipeline, which copies them for some of its readers. Blocking.
 

@@ -8,16 +8,16 @@ import numpy as np
 
 from fluvial.columnar.records import Column, Spans
 from fluvial.correct.replay.recompute import ReplayCounts, WindowRange
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.hashing import joined
 from fluvial.engine.rows import Rows
 from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.plan.planned import PlannedPipeline
 
 
 class LatestReplay:
     """The rows of one partition's keys whose newest event is in a range."""
 
-    def __init__(self, pipeline: Pipeline, partition: int, span: WindowRange, upstream_partitions: int) -> None:
+    def __init__(self, pipeline: PlannedPipeline, partition: int, span: WindowRange, upstream_partitions: int) -> None:
         self._span = span
         self._aggregation = Aggregation(pipeline, partition=partition, upstream_partitions=upstream_partitions)
 

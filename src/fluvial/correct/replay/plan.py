@@ -9,14 +9,13 @@ from fluvial import __version__
 from fluvial.compiling.kernel_cache import kernel_digest, kernel_sources
 from fluvial.correct.replay.recompute import Lateness, WindowRange, event_times, overlapping_windows
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.errors import PipelineError
 from fluvial.log.replays import ReplayError
 from fluvial.log.sources import LogExtent
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan, plan_topics
 from fluvial.settings import Settings
 
@@ -54,7 +53,7 @@ class ReplayPlan:
     ``notes`` are messages for the operator. With ``accepts_gaps``, rows are written even if they may depend on deleted records.
     """
 
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     topic: TopicPlan
     span: WindowRange
     lateness: Lateness
@@ -69,7 +68,7 @@ class ReplayPlan:
         return sum(end - start for start, end in self.stretches.values())
 
 
-def pipeline_and_topic(settings: Settings, catalog: Catalog, name: str) -> tuple[Pipeline, TopicPlan]:
+def pipeline_and_topic(settings: Settings, catalog: Catalog, name: str) -> tuple[PlannedPipeline, TopicPlan]:
     """Return a pipeline and the plan of its source topic: the worker's plan if the worker runs the pipeline.
 
     Raises:
@@ -84,7 +83,7 @@ def pipeline_and_topic(settings: Settings, catalog: Catalog, name: str) -> tuple
     return pipeline, plan_topics(pipelines, catalog.alerts)[pipeline.source]
 
 
-def earliest_timestamp(settings: Settings, topic: TopicPlan, pipeline: Pipeline, span: WindowRange) -> int:
+def earliest_timestamp(settings: Settings, topic: TopicPlan, pipeline: PlannedPipeline, span: WindowRange) -> int:
     """Return the broker timestamp (epoch ms) before which no record can belong to the range.
 
     An event is at most ``worker.max_ahead_seconds`` later than its broker timestamp, otherwise it is dead-lettered. A
@@ -94,7 +93,7 @@ def earliest_timestamp(settings: Settings, topic: TopicPlan, pipeline: Pipeline,
 
 
 def plan_replay(
-    settings: Settings, request: ReplayRequest, pipeline: Pipeline, topic: TopicPlan, source: LogExtent
+    settings: Settings, request: ReplayRequest, pipeline: PlannedPipeline, topic: TopicPlan, source: LogExtent
 ) -> ReplayPlan:
     """Plan a request. ``source.since`` must be the look-up of `earliest_timestamp`.
 
@@ -109,7 +108,7 @@ def plan_replay(
             "--lateness cannot be combined with --across-partitions: events of different partitions have no order",
             hint="remove --lateness",
         )
-    if not pipeline.window.has_history and (request.across_partitions or request.lateness != "unlimited"):
+    if pipeline.window.keeps_only_newest and (request.across_partitions or request.lateness != "unlimited"):
         option = "--across-partitions" if request.across_partitions else "--lateness"
         raise ReplayError(
             f"{option} does not apply to {pipeline.name}, whose rows are single events that are never late",
@@ -151,16 +150,16 @@ def fingerprint(plan: ReplayPlan) -> str:
     return digest_of((plan.pipeline, plan.lateness, plan.across_partitions, program))
 
 
-def _lookback_ms(settings: Settings, topic: TopicPlan, pipeline: Pipeline) -> int:
+def _lookback_ms(settings: Settings, topic: TopicPlan, pipeline: PlannedPipeline) -> int:
     completed = [p for p in topic.pipelines if p.closed_by == "import"]
     longest = max(min(p.window.length_ms, DAY_MS) + p.lateness_ms for p in (*completed, pipeline))
     return int(settings.worker.max_ahead_seconds * 1000) + longest
 
 
-def _range_note(pipeline: Pipeline, request: ReplayRequest, span: WindowRange) -> str:
-    if isinstance(pipeline.window, Session):
+def _range_note(pipeline: PlannedPipeline, request: ReplayRequest, span: WindowRange) -> str:
+    if pipeline.window.is_merging:
         return f"sessions that start from {iso_from_ms(span.begin)} to {iso_from_ms(span.end)}"
-    if not pipeline.window.has_history:
+    if pipeline.window.keeps_only_newest:
         return f"keys whose newest event is from {iso_from_ms(span.begin)} to {iso_from_ms(span.end)}"
     last = event_times(pipeline, span)[1]
     assert last is not None
@@ -168,12 +167,12 @@ def _range_note(pipeline: Pipeline, request: ReplayRequest, span: WindowRange) -
     return f"windows from {iso_from_ms(span.begin)} to {iso_from_ms(last)}{wider}"
 
 
-def _from_the_beginning(pipeline: Pipeline, request: ReplayRequest) -> str:
+def _from_the_beginning(pipeline: PlannedPipeline, request: ReplayRequest) -> str:
     if request.lateness != "unlimited":
         return "lateness depends on all earlier records"
     if ordered := pipeline.named_aggregates.ordered():
         return f"{ordered[0]} continues from each key's earlier readings"
-    if not pipeline.window.has_history and pipeline.identity and not pipeline.identity_has_time:
+    if pipeline.window.keeps_only_newest and pipeline.identity and not pipeline.identity_has_time:
         return "an event may repeat one from before the range"
     if pipeline.upstream:
         return f"the event time of {pipeline.source}, a rekeyed topic, follows from all its records"
@@ -181,7 +180,7 @@ def _from_the_beginning(pipeline: Pipeline, request: ReplayRequest) -> str:
 
 
 def _deleted(
-    settings: Settings, pipeline: Pipeline, span: WindowRange, source: LogExtent
+    settings: Settings, pipeline: PlannedPipeline, span: WindowRange, source: LogExtent
 ) -> tuple[int, int | None] | None:
     """Return a partition that may lack records of the range, and the timestamp of its first remaining record."""
     for p, (first, end) in sorted(source.bounds.items()):
@@ -195,20 +194,22 @@ def _deleted(
     return None
 
 
-def _earlier_hint(pipeline: Pipeline, begins: int | None, reach: int) -> str:
+def _earlier_hint(pipeline: PlannedPipeline, begins: int | None, reach: int) -> str:
     accept = "use --incomplete to compute windows from the remaining records"
     if begins is None:
         return accept
     return f"use --from {iso_from_ms(_first_complete_time(pipeline, begins, reach))}, the first complete window, or {accept}"
 
 
-def _first_complete_time(pipeline: Pipeline, begins: int, reach: int) -> int:
+def _first_complete_time(pipeline: PlannedPipeline, begins: int, reach: int) -> int:
     """Return the start of the first window to which no record before the timestamp ``begins`` can belong."""
-    whole = begins + reach + 1 + (pipeline.window.gap_ms if isinstance(pipeline.window, Session) else 0)
+    whole = begins + reach + 1 + pipeline.window.merge_gap_ms
     return overlapping_windows(pipeline, whole, whole + 1).end
 
 
-def first_complete_time(settings: Settings, pipeline: Pipeline, topic: TopicPlan, source: LogExtent) -> int | None:
+def first_complete_time(
+    settings: Settings, pipeline: PlannedPipeline, topic: TopicPlan, source: LogExtent
+) -> int | None:
     """Return the event time (epoch ms) from which the log has all events; None if retention has deleted none.
 
     ``source.since`` must have the first record of each partition.

@@ -16,13 +16,12 @@ import numpy as np
 
 from fluvial.columnar.records import I64, Column, Mask, Spans
 from fluvial.correct.replay.baselines import Baselines
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import AlignedWindow, Session
 from fluvial.engine import layout as k
 from fluvial.engine.hashing import joined
 from fluvial.engine.keys import key_spans
 from fluvial.engine.rows import Rows, concat_rows
 from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_LATE_MS, without_lateness
 from fluvial.stream_apps.validation import take_batch
 
@@ -94,7 +93,7 @@ class WindowRange:
 
 
 def new_replay(
-    pipeline: Pipeline,
+    pipeline: PlannedPipeline,
     partition: int,
     span: WindowRange,
     lateness: Lateness,
@@ -109,7 +108,7 @@ def new_replay(
     ``first_offset`` is that of its oldest record: see `Baselines`. The rows also have the states of the ``exported``
     aggregates.
     """
-    has_one_window_per_event = isinstance(pipeline.window, AlignedWindow) and pipeline.window.windows_per_instant == 1
+    has_one_window_per_event = pipeline.window.is_tiled
     # With ordered aggregates, a late event also changes later windows.
     is_by_window = has_one_window_per_event and not pipeline.named_aggregates.ordered()
     if is_by_window and lateness in ("declared", "unlimited"):
@@ -125,7 +124,7 @@ class _SinglePass:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: PlannedPipeline,
         partition: int,
         span: WindowRange,
         lateness: Lateness,
@@ -215,7 +214,7 @@ class _TwoPass:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: PlannedPipeline,
         partition: int,
         span: WindowRange,
         lateness: Lateness,
@@ -350,7 +349,7 @@ class AcrossPartitions:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: PlannedPipeline,
         span: WindowRange,
         ends: Mapping[int, int],
         *,
@@ -454,32 +453,32 @@ class PartitionInput:
         self._whole.process(self._number, batch)
 
 
-def overlapping_windows(pipeline: Pipeline, begin: int, end: int) -> WindowRange:
+def overlapping_windows(pipeline: PlannedPipeline, begin: int, end: int) -> WindowRange:
     """Return the windows that overlap ``begin`` ≤ t < ``end``; for sessions, those that start there."""
     window = pipeline.window
-    return WindowRange(begin if isinstance(window, Session) else window.first_start(begin), window.next_start(end))
+    return WindowRange(begin if window.is_merging else window.first_start(begin), window.next_start(end))
 
 
-def event_times(pipeline: Pipeline, span: WindowRange) -> tuple[int, int | None]:
+def event_times(pipeline: PlannedPipeline, span: WindowRange) -> tuple[int, int | None]:
     """Return the half-open range of event times in the span's windows (None: sessions have no greatest length)."""
     w = pipeline.window
-    if isinstance(w, Session):
-        return span.begin - w.gap_ms, None
+    if w.is_merging:
+        return span.begin - w.merge_gap_ms, None
     return span.begin, w.last_end(span.end - 1)
 
 
-def input_times(pipeline: Pipeline, span: WindowRange) -> tuple[int, int | None]:
+def input_times(pipeline: PlannedPipeline, span: WindowRange) -> tuple[int, int | None]:
     """Return the event times on which the span's rows depend: with ordered aggregates, also all earlier ones."""
     begin, end = event_times(pipeline, span)
     return (k.NO_TIME if pipeline.named_aggregates.ordered() else begin), end
 
 
-def live_rule(pipeline: Pipeline) -> Pipeline:
+def live_rule(pipeline: PlannedPipeline) -> PlannedPipeline:
     """Return the pipeline as it is declared, without early rows."""
     return replace(pipeline, early_ms=0)
 
 
-def with_lateness(pipeline: Pipeline, lateness: Lateness) -> Pipeline:
+def with_lateness(pipeline: PlannedPipeline, lateness: Lateness) -> PlannedPipeline:
     """Return the pipeline with another allowed lateness, and an idle timeout that does not undercut it."""
     if lateness == "declared":
         return live_rule(pipeline)
@@ -489,7 +488,7 @@ def with_lateness(pipeline: Pipeline, lateness: Lateness) -> Pipeline:
     return replace(pipeline, early_ms=0, lateness_ms=lateness, idle_timeout_ms=idle)
 
 
-def clock_of(pipeline: Pipeline) -> Pipeline:
+def clock_of(pipeline: PlannedPipeline) -> PlannedPipeline:
     """Return the pipeline with only a count: enough to find out which windows are closed."""
     return replace(pipeline, early_ms=0, aggregates=("count",), value=None, distinct=None, top=None)
 
@@ -512,5 +511,5 @@ def times_of(batch: StageBatch, event_time: str) -> I64:
     return batch.events.longs(event_time).values
 
 
-def key_columns_of(batch: StageBatch, pipeline: Pipeline, at: I64) -> list[Spans]:
+def key_columns_of(batch: StageBatch, pipeline: PlannedPipeline, at: I64) -> list[Spans]:
     return [column.take(at) for column in key_spans(batch.events.columns, pipeline.key)]

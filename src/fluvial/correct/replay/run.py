@@ -52,8 +52,6 @@ from fluvial.correct.replay.writing import (
     scan_rows,
     wait_for_sink,
 )
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, format_duration, no_report
 from fluvial.engine.windows import StageBatch
 from fluvial.log.erased import erased_for
@@ -71,6 +69,7 @@ from fluvial.log.sources import ArchiveSource, LogBatch, LogSource, TopicSource
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.query import QueryTable, describe_table
 from fluvial.settings import Settings, WorkerSettings
@@ -162,7 +161,7 @@ class PartitionReader:
         pipeline = plan.pipeline
         self._corrections: Corrections = "keep" if plan.lateness != "declared" else "filter"
         self.versions = None
-        if not pipeline.window.has_history:
+        if pipeline.window.keeps_only_newest:
             self._corrections = live_corrections(pipeline)
         elif pipeline.rekey is not None and pipeline.reads_rows and self._corrections == "keep":
             self.versions = Versions(pipeline.rekey, generation)
@@ -344,7 +343,7 @@ def new_replay_state(plan: ReplayPlan, partitions: frozenset[int], upstream_part
             exported=exported,
         )
         return ReplayState({n: whole.partition(n) for n in ends}, {ALL_PARTITIONS: whole})
-    if not p.window.has_history:
+    if p.window.keeps_only_newest:
         latest = {n: LatestReplay(p, n, span, upstream_partitions) for n in plan.stretches if n in partitions}
         return ReplayState(latest, latest)
     replays = {
@@ -461,14 +460,14 @@ class ReplayRun:
             self._report(ProgressStep("compare", f"with the rows of {table.name}"))
             settled = await scan
             destination = None if dry else await self._destination(stack, registry)
-            merges_sessions = isinstance(p.window, Session) and not self._side
+            merges_sessions = p.window.is_merging and not self._side
             writer = RowWriter(
                 p,
                 table,
                 records,
                 destination,
                 # A row of a split key may be right by chance, until another partition overwrites it.
-                everything=bool(self._side) or (not settled and p.window.has_history) or plan.across_partitions,
+                everything=bool(self._side) or (not settled and p.window.becomes_final) or plan.across_partitions,
                 now_ms=int(time.time() * 1000),
                 report=self._report,
                 deletes_merged=merges_sessions,
@@ -521,7 +520,7 @@ class ReplayRun:
         decoder = Decoder(self._catalog.schema_of(self._pipeline.source), registry)
         erased = await asyncio.to_thread(erased_for, s, self._catalog, self._pipeline)
         sizes = {p: end - start for p, (start, end) in plan.stretches.items() if p not in record.finished}
-        generation = record.generation if self._pipeline.window.has_history else record.worker_generation
+        generation = record.worker_generation if self._pipeline.window.keeps_only_newest else record.generation
         done = 0
 
         async def read_group(group: frozenset[int]) -> None:
@@ -553,7 +552,7 @@ class ReplayRun:
         self, session: Any, table: QueryTable, span: WindowRange, record: ReplayRecord, spool: RowSpool, *, is_dry: bool
     ) -> bool:
         """Read the table's rows while the log is read. Return whether the sink had written all rows before."""
-        if isinstance(self._pipeline.window, Session):
+        if self._pipeline.window.is_merging:
             # Only sessions that are in the table by then can be deleted as parts of longer ones.
             await self._has_read.wait()
         # Rows that the sink has not written yet may still change the table, so no row can be skipped as unchanged.
@@ -618,7 +617,7 @@ def unfinished_run(records: ReplayRecords, pipeline: str, destination: str) -> R
     )
 
 
-def plan_of_run(record: ReplayRecord, origin: str, pipeline: Pipeline, topic: TopicPlan) -> ReplayPlan:
+def plan_of_run(record: ReplayRecord, origin: str, pipeline: PlannedPipeline, topic: TopicPlan) -> ReplayPlan:
     """Return the plan with which a replay was started.
 
     Raises:

@@ -191,7 +191,7 @@ async def promote_rows(
     pipeline, plan = pipeline_and_topic(settings, catalog, compared.table.name)
     readers = plan.forwards.get(pipeline.name, ())
     reached = [rekey for rekey in readers if not exported_states([rekey])]
-    if not pipeline.window.has_history:
+    if not pipeline.window.becomes_final:
         raise ReplayError(
             f"rows of {pipeline.name} cannot be promoted: with a higher generation, no newer event would replace them",
             hint="for a changed declaration, run `fluvial plan`, then `fluvial apply`",

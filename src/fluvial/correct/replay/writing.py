@@ -28,11 +28,11 @@ from fluvial.columnar.records import I64, Column, Longs, Spans, take
 from fluvial.correct.replay.merged_sessions import is_merged
 from fluvial.correct.replay.recompute import ReplayCounts, ReplayedRows, WindowRange
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.engine.hashing import Interner, joined
 from fluvial.log.replays import WRITING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import datetime_from_ms, iso_from_ms
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryError, QueryTable
 from fluvial.query.cells import RawPage, decoded, execute_raw
 from fluvial.query.reader import pages_ahead
@@ -244,7 +244,7 @@ class Destination(Protocol):
 class SideTable:
     """A side table, written in the same way as by the sink."""
 
-    def __init__(self, settings: Settings, pipeline: Pipeline, session: Any, name: str) -> None:
+    def __init__(self, settings: Settings, pipeline: PlannedPipeline, session: Any, name: str) -> None:
         """Use the session for writing. Blocking."""
         table = replace(pipeline.table, name=name)
         self._rows_per_batch = settings.sink.rows_per_batch
@@ -280,7 +280,7 @@ async def publish_in_chunks(destination: Destination, recomputed: Correction, ch
         deleted = _take_rows(deleted, numbers[:0])
 
 
-def deletion_columns(pipeline: Pipeline, rows: pa.Table, generation: int) -> dict[str, Column]:
+def deletion_columns(pipeline: PlannedPipeline, rows: pa.Table, generation: int) -> dict[str, Column]:
     """Return the columns that delete stored rows: all versions of them before a generation."""
     columns: dict[str, Column] = {}
     for name in (*pipeline.key, "window_start", "window_end", "source_partition"):
@@ -376,7 +376,7 @@ class RowSpool:
     # Stands for the partition of keys that have no recomputed rows.
     _NONE = -2
 
-    def __init__(self, pipeline: Pipeline) -> None:
+    def __init__(self, pipeline: PlannedPipeline) -> None:
         self._pipeline = pipeline
         self._file = _Pickles()
         # Rows of the table whose partitions are not known yet.
@@ -494,7 +494,7 @@ class RowWriter:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: PlannedPipeline,
         table: QueryTable,
         records: ReplayRecords,
         destination: Destination | None,

@@ -15,13 +15,13 @@ from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS, connected
 from fluvial.columnar.records import EVERY_PARTITION
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
 from fluvial.errors import AuditError
 from fluvial.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan, plan_topics
 from fluvial.settings import CassandraSettings, Settings
 from fluvial.stream_apps.placement import key_fields
@@ -114,7 +114,7 @@ class AuditedTable:
         AuditError: the table does not exist.
     """
 
-    def __init__(self, session: Any, keyspace: str, pipeline: Pipeline, view: ReadView) -> None:
+    def __init__(self, session: Any, keyspace: str, pipeline: PlannedPipeline, view: ReadView) -> None:
         self._session = session
         self._keyspace = keyspace
         self._pipeline = pipeline
@@ -258,7 +258,7 @@ def compare_table(
     )
 
 
-def identity_schema(pipeline: Pipeline, result_schema: Mapping[str, Any]) -> Any:
+def identity_schema(pipeline: PlannedPipeline, result_schema: Mapping[str, Any]) -> Any:
     """Return the part of a result row's schema that identifies the row, parsed for decoding."""
     names = (*pipeline.key, "window_start")
     fields = [f for f in result_schema["fields"] if f["name"] in names]
@@ -266,7 +266,7 @@ def identity_schema(pipeline: Pipeline, result_schema: Mapping[str, Any]) -> Any
 
 
 def unwritten_rows(
-    log: AuditReader, pipeline: Pipeline, schema: Any, behind: list[GroupPosition]
+    log: AuditReader, pipeline: PlannedPipeline, schema: Any, behind: list[GroupPosition]
 ) -> Collection[Identity]:
     """Return the rows in the result topic that the sink has not committed yet."""
     stretches = [GroupPosition(p.topic, p.partition, p.committed, max(p.committed, p.begin), p.end) for p in behind]
@@ -274,7 +274,7 @@ def unwritten_rows(
 
 
 def dead_lettered_rows(
-    log: AuditReader, pipeline: Pipeline, schema: Any, dead_letters: list[GroupPosition]
+    log: AuditReader, pipeline: PlannedPipeline, schema: Any, dead_letters: list[GroupPosition]
 ) -> Collection[Identity]:
     """Return the rows that the sink could not write, from its dead letters."""
     return {_identity(pipeline, row) for row in log.dead_rows(dead_letters, schema)}
@@ -290,7 +290,7 @@ def recomputed_ledger(recomputed: Recomputed, partition: int) -> dict[str, int] 
     return None
 
 
-def _identity(pipeline: Pipeline, row: Mapping[str, Any]) -> Identity:
+def _identity(pipeline: PlannedPipeline, row: Mapping[str, Any]) -> Identity:
     return tuple(row[name] for name in pipeline.key), row["window_start"]
 
 
@@ -513,7 +513,7 @@ class Auditor:
         self._report(ProgressStep("sink", f"ready: {f'{rows:,} rows not written yet' if rows else 'no lag'}"))
         return {t: [p for p in behind if p.topic == t] for t in topics}
 
-    def _replays(self, session: Any, pipeline: Pipeline) -> list[ReplayRecord]:
+    def _replays(self, session: Any, pipeline: PlannedPipeline) -> list[ReplayRecord]:
         """Return the replays whose rows replace the worker's."""
         try:
             records = ReplayRecords(session, self._settings.cassandra.keyspace).of(pipeline.name)
@@ -527,7 +527,7 @@ class Auditor:
         positions: Mapping[tuple[str, int], GroupPosition],
         selection: RowSelection,
         replays: Mapping[str, Sequence[ReplayRecord]],
-    ) -> list[tuple[Pipeline, Recomputed]]:
+    ) -> list[tuple[PlannedPipeline, Recomputed]]:
         worker = self._settings.worker
         covered = {(topic, partition): line.covered for (topic, partition, _), line in ledger.items()}
         total = sum(max(covered[at] - positions[at].begin, 0) for at in covered)
@@ -562,7 +562,7 @@ class Auditor:
         return bool(line.repaired or line.repair_pending or (reads_rows and line.filtered))
 
     def _ledger_differences(
-        self, ledger: Mapping[tuple[str, int, str], LedgerLine], recomputed: list[tuple[Pipeline, Recomputed]]
+        self, ledger: Mapping[tuple[str, int, str], LedgerLine], recomputed: list[tuple[PlannedPipeline, Recomputed]]
     ) -> Iterable[tuple[tuple[str, int], tuple[str, ...]]]:
         for (_, partition, name), line in ledger.items():
             found = next(r for p, r in recomputed if p.name == name)
@@ -577,7 +577,7 @@ class Auditor:
         session: Any,
         looked_at: Sequence[ReadView],
         ledger: Mapping[tuple[str, int, str], LedgerLine],
-        recomputed: list[tuple[Pipeline, Recomputed]],
+        recomputed: list[tuple[PlannedPipeline, Recomputed]],
         behind: Mapping[str, list[GroupPosition]],
         replays: Mapping[str, Sequence[ReplayRecord]],
         rows: RowAuditOptions,

@@ -12,9 +12,9 @@ from confluent_kafka import KafkaException, Message
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import RegistryUnavailableError, UnknownSchemaError
-from fluvial.declare.pipelines import Pipeline
 from fluvial.diagnostics.progress import ProgressMeter
 from fluvial.errors import AuditError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.transport.admin import GroupPosition
@@ -214,7 +214,7 @@ class Recomputed:
     events are certainly available. ``erased`` are keys of erased events, whose rows may be deleted.
     """
 
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     parts: tuple[Recompute, ...]
     sample: Sample | None
     whole_from: Mapping[int, int]
@@ -231,7 +231,7 @@ class SourceRecompute:
 
     topic: str
     schema: Mapping[str, Any]
-    pipelines: Sequence[Pipeline]
+    pipelines: Sequence[PlannedPipeline]
     upstream_partitions: int
     max_ahead_ms: int
     deployment: DeploymentRecord
@@ -292,13 +292,13 @@ class SourceRecompute:
             for p in self.pipelines
         ]
 
-    def _whole_from(self, p: Pipeline) -> dict[int, int]:
+    def _whole_from(self, p: PlannedPipeline) -> dict[int, int]:
         # Deleted events are at most max_ahead_ms later than the first remaining record. Windows that contained them, or
         # that they closed, are excluded.
         size = p.window.length_ms
         return {partition: ms + self.max_ahead_ms + 2 * size for partition, ms in self.first_ms.items()}
 
-    def _part(self, p: Pipeline, partition: int) -> Recompute:
+    def _part(self, p: PlannedPipeline, partition: int) -> Recompute:
         part = Recompute(
             p,
             partition=partition,

@@ -17,8 +17,6 @@ import numpy as np
 from fluvial.cassandra import CassandraError, connected
 from fluvial.correct.replay.plan import first_complete_time
 from fluvial.correct.replay.recompute import overlapping_windows
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.engine.hashing import Interner
 from fluvial.engine.layout import NO_TIME
 from fluvial.engine.windows import stored_keys
@@ -26,6 +24,7 @@ from fluvial.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.log.sources import log_extent
 from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import (
@@ -61,7 +60,7 @@ class SplitPipeline:
         examples: the partitions of some values of the record key's field.
         begin_ms: the first event time that a replay must include.
         end_ms: the event time after the last one.
-        has_history: False for latest events, which no replay can correct.
+        is_repairable: False for latest events, which no replay can correct.
     """
 
     pipeline: str
@@ -69,7 +68,7 @@ class SplitPipeline:
     examples: Mapping[bytes, Sequence[int]]
     begin_ms: int
     end_ms: int
-    has_history: bool = True
+    is_repairable: bool = True
 
     @property
     def command(self) -> str:
@@ -133,8 +132,8 @@ class SplitTopic:
     @property
     def remedy(self) -> str:
         """What the operator should do."""
-        commands = ", ".join(f"`{split.command}`" for split in self.pipelines if split.has_history)
-        latest = ", ".join(split.pipeline for split in self.pipelines if not split.has_history)
+        commands = ", ".join(f"`{split.command}`" for split in self.pipelines if split.is_repairable)
+        latest = ", ".join(split.pipeline for split in self.pipelines if not split.is_repairable)
         steps = f", wait until the windows have closed, then run {commands}" if commands else ""
         if latest:
             steps += f". To correct {latest}, run `fluvial apply --rebuild …` after retention has deleted the misplaced events"
@@ -179,7 +178,7 @@ def find_split_topics(settings: Settings, catalog: Catalog) -> list[SplitTopic]:
 
 
 def split_pipeline(
-    pipeline: Pipeline, key_field: str, windows: Mapping[Identity, Collection[WindowPart]]
+    pipeline: PlannedPipeline, key_field: str, windows: Mapping[Identity, Collection[WindowPart]]
 ) -> SplitPipeline:
     """Return the split keys of a pipeline from its recomputed windows."""
     partitions: dict[Values, set[int]] = defaultdict(set)
@@ -192,7 +191,7 @@ def split_pipeline(
     }
     starts = [part.start for parts in windows.values() for part in parts]
     return SplitPipeline(
-        pipeline.name, len(partitions), examples, min(starts), max(starts) + 1, pipeline.window.has_history
+        pipeline.name, len(partitions), examples, min(starts), max(starts) + 1, pipeline.window.is_repairable
     )
 
 
@@ -211,7 +210,7 @@ class KeyOverlap:
     until_ms: int | None
 
 
-def compare_keys(pipeline: Pipeline, key_field: str, clocks: Mapping[int, Clocks]) -> KeyOverlap | None:
+def compare_keys(pipeline: PlannedPipeline, key_field: str, clocks: Mapping[int, Clocks]) -> KeyOverlap | None:
     """Return the keys that the checkpoints of several partitions have; None if there are none."""
     interner = Interner(len(pipeline.key))
     ids, times = {}, {}
@@ -252,7 +251,7 @@ class Damage:
     end_ms: int
     offsets: Mapping[int, int]
 
-    def is_corrected_by(self, replay: ReplayRecord, pipeline: Pipeline) -> bool:
+    def is_corrected_by(self, replay: ReplayRecord, pipeline: PlannedPipeline) -> bool:
         """Return whether a replay has recomputed all of it."""
         span = overlapping_windows(pipeline, self.begin_ms, self.end_ms)
         return (
@@ -267,7 +266,7 @@ class Damage:
 
 
 def assess_damage(
-    pipeline: Pipeline, overlap: KeyOverlap, placements: Mapping[int, Placement], complete_from_ms: int | None
+    pipeline: PlannedPipeline, overlap: KeyOverlap, placements: Mapping[int, Placement], complete_from_ms: int | None
 ) -> Damage:
     """Return what to replay. Windows before ``complete_from_ms`` are left out, unless there are no others.
 
@@ -279,10 +278,10 @@ def assess_damage(
     if overlap.until_ms is not None and overlap.until_ms < last:
         # The producers have since agreed on another partitioner, so newer misplaced events need no replay.
         begin, last, offsets = min(begin, overlap.until_ms), overlap.until_ms, {}
-    if isinstance(pipeline.window, Session):
+    if pipeline.window.is_merging:
         # A session may have begun at any time before, and another part of it up to one gap later.
         begin = min(placement.first_event_ms for placement in placements.values())
-        last += pipeline.window.gap_ms
+        last += pipeline.window.merge_gap_ms
     if complete_from_ms is not None and begin < complete_from_ms <= last:
         begin = complete_from_ms
     return Damage(begin, last + 1, offsets)
@@ -310,7 +309,7 @@ def _uncorrected(
                     overlap.examples,
                     damage.begin_ms,
                     damage.end_ms,
-                    pipeline.window.has_history,
+                    pipeline.window.is_repairable,
                 )
             )
     return tuple(uncorrected)

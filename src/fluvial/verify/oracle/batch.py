@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 
-from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import Record, Row, is_preview, run
 
 # Later than any event.
@@ -11,7 +11,7 @@ _NEVER_MS = 1 << 60
 
 
 def batch_rows(
-    pipeline: Pipeline, records: Iterable[Record], *, upstream_partitions: int = 0, generation: int = 0
+    pipeline: PlannedPipeline, records: Iterable[Record], *, upstream_partitions: int = 0, generation: int = 0
 ) -> list[Row]:
     """Return a row of each window. Its ``final``, ``source_partition`` and ``source_offset`` have no meaning."""
     never_closing = replace(pipeline, early_ms=0, lateness_ms=_NEVER_MS, idle_timeout_ms=2 * _NEVER_MS)

@@ -9,8 +9,8 @@ from datetime import UTC, datetime, timedelta
 from operator import itemgetter
 from typing import Any, Literal
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Latest, Session
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import OpenWindow, Row
 from fluvial.verify.oracle.recompute import Recompute, Values
 from fluvial.verify.oracle.split_windows import CombiningReplay, combined_row, find_split_windows
@@ -84,7 +84,7 @@ class TableComparison:
     """
 
     def __init__(
-        self, pipeline: Pipeline, recomputed: Iterable[Recompute], context: AuditContext, *, limit: int
+        self, pipeline: PlannedPipeline, recomputed: Iterable[Recompute], context: AuditContext, *, limit: int
     ) -> None:
         self.pipeline = pipeline
         self.outcomes: Counter[Outcome] = Counter()
@@ -555,7 +555,7 @@ def read_table(contact_points: list[str], port: int, keyspace: str, table: str) 
         cluster.shutdown()
 
 
-def compare(pipeline: Pipeline, oracle_rows: Iterable[Row], table_rows: Iterable[Row]) -> list[str]:
+def compare(pipeline: PlannedPipeline, oracle_rows: Iterable[Row], table_rows: Iterable[Row]) -> list[str]:
     """Return a line for every row that only one side has, and for every cell that differs in any bit.
 
     The oracle's rows are merged like in Cassandra: the greatest write timestamp wins.
@@ -574,7 +574,7 @@ def compare(pipeline: Pipeline, oracle_rows: Iterable[Row], table_rows: Iterable
     return lines
 
 
-def as_table(pipeline: Pipeline, rows: Iterable[Row]) -> dict[Values, Row]:
+def as_table(pipeline: PlannedPipeline, rows: Iterable[Row]) -> dict[Values, Row]:
     """Return the content of a table after these rows are written in any order: by primary key, with ``writetime``."""
     table: dict[Values, Row] = {}
     for row in rows:
@@ -585,7 +585,7 @@ def as_table(pipeline: Pipeline, rows: Iterable[Row]) -> dict[Values, Row]:
     return table
 
 
-def identity(pipeline: Pipeline, row: Row) -> Values:
+def identity(pipeline: PlannedPipeline, row: Row) -> Values:
     """Return a row's primary key without the bucket, which follows from the start of the window."""
     table = pipeline.table
     return tuple(row[name] for name in (*table.partition_key, *table.clustering_columns()))
@@ -609,6 +609,6 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _name(pipeline: Pipeline, found: Values) -> str:
+def _name(pipeline: PlannedPipeline, found: Values) -> str:
     names = (*pipeline.table.partition_key, *pipeline.table.clustering_columns())
     return " ".join(f"{name}={value!r}" for name, value in zip(names, found, strict=True))

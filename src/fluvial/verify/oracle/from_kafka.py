@@ -33,7 +33,7 @@ class RegistryUnreachableError(Exception):
 
 
 def run_oracle(
-    pipeline: declarations.Pipeline,
+    pipeline: declarations.PlannedPipeline,
     brokers: str,
     schemas: SchemaById,
     *,

@@ -14,8 +14,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.declare.functions import EventFunction
-from fluvial.declare.pipelines import UPSTREAM_IDENTITY, Pipeline
+from fluvial.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.declare.windows import Latest, Session, Window
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.aggregates import add_readings, aggregate
 from fluvial.verify.oracle.series import Event, HeldEvent, Series
 from fluvial.verify.oracle.windows import closed_through, covering
@@ -127,7 +128,7 @@ def is_preview(record: Record) -> bool:
     return record.event is not None and record.event.get("upstream_version") == -1
 
 
-def as_read_by(pipeline: Pipeline, event: Event) -> Event | None:
+def as_read_by(pipeline: PlannedPipeline, event: Event) -> Event | None:
     """Return an event with the pipeline's computed fields; None when `where` drops it."""
     if pipeline.where is not None and not _value(pipeline.where, event):
         return None
@@ -156,7 +157,7 @@ Instant = int | float  # epoch ms, or NEVER
 
 
 def run(
-    pipeline: Pipeline,
+    pipeline: PlannedPipeline,
     records: Iterable[Record],
     *,
     upstream_partitions: int = 0,
@@ -214,7 +215,7 @@ class Oracle:
     """One partition of one pipeline, record by record: see `run`."""
 
     def __init__(
-        self, pipeline: Pipeline, upstream_partitions: int, max_ahead_ms: int, generation: int, partition: int
+        self, pipeline: PlannedPipeline, upstream_partitions: int, max_ahead_ms: int, generation: int, partition: int
     ) -> None:
         self.pipeline = pipeline
         self.aggregates = pipeline.named_aggregates
@@ -543,7 +544,7 @@ class Oracle:
         return row
 
 
-def is_valid(pipeline: Pipeline, event: Event | None) -> bool:
+def is_valid(pipeline: PlannedPipeline, event: Event | None) -> bool:
     """Return whether key, event time and value are there and no double that the pipeline reads is NaN or infinite.
 
     An event that the pipeline does not read (None) is valid for it.

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from operator import attrgetter
 
-from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import Instant, Oracle, Record, is_preview
 
 # After the offsets of all upstream records, so that R47 takes no preview for a repetition.
@@ -12,7 +12,7 @@ _AFTER_ALL = 1 << 50
 
 
 def with_previews(
-    pipeline: Pipeline, records: Sequence[Record], *, upstream_partitions: int, generation: int
+    pipeline: PlannedPipeline, records: Sequence[Record], *, upstream_partitions: int, generation: int
 ) -> list[Record]:
     """Return the records of a partition, followed by the previews that count after them, as ordinary copies."""
     if not any(map(is_preview, records)):

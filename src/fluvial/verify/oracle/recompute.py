@@ -9,8 +9,8 @@ from hashlib import blake2b
 from heapq import heappush, heapreplace
 from typing import Any
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session, Window
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.aggregates import add_readings
 from fluvial.verify.oracle.oracle import Instant, Key, OpenWindow, Oracle, Record, Row, is_preview
 from fluvial.verify.oracle.repaired import RepairedRows
@@ -47,7 +47,7 @@ class Recompute(Oracle):
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: PlannedPipeline,
         *,
         partition: int,
         upstream_partitions: int = 0,

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from operator import attrgetter, itemgetter
 from typing import Any
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.batch import batch_rows
 from fluvial.verify.oracle.oracle import Instant, Record, Row, as_read_by, is_preview
 from fluvial.verify.oracle.previews import append_previews
@@ -20,7 +20,7 @@ Values = tuple[Any, ...]
 class RepairedRows:
     """Keeps the events of some keys in one partition, their previews, and all corrections of upstream rows."""
 
-    def __init__(self, pipeline: Pipeline, *, upstream_partitions: int, generation: int) -> None:
+    def __init__(self, pipeline: PlannedPipeline, *, upstream_partitions: int, generation: int) -> None:
         self._pipeline = pipeline
         self._upstream_partitions = upstream_partitions
         self._generation = generation

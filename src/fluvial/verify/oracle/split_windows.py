@@ -4,8 +4,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import Row
 from fluvial.verify.oracle.recompute import Member, Recompute, Values, WindowStarts
 
@@ -39,7 +39,7 @@ class CombiningReplay:
 
 
 def find_split_windows(
-    pipeline: Pipeline, recomputed: Iterable[Recompute]
+    pipeline: PlannedPipeline, recomputed: Iterable[Recompute]
 ) -> dict[tuple[Values, int], set[WindowPart]]:
     """Return the parts of each window that has events in several partitions, by key and start.
 
@@ -64,7 +64,7 @@ def find_split_windows(
     return split
 
 
-def _group_parts(pipeline: Pipeline, parts: Iterable[WindowPart]) -> Iterator[set[WindowPart]]:
+def _group_parts(pipeline: PlannedPipeline, parts: Iterable[WindowPart]) -> Iterator[set[WindowPart]]:
     """Yield the parts of one key that would be one window if all events were in one partition."""
     group: set[WindowPart] = set()
     reach = 0

@@ -16,9 +16,9 @@ from confluent_kafka import KafkaException
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import DRIVER_ERRORS, CassandraError, connected
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import FluvialError, TransportError
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
@@ -205,13 +205,13 @@ class StoreCheck:
         stored = {name: read_marks(self._session, self._keyspace, name) for name in names}
         return {name: m for name, m in stored.items() if m and m.generation >= self._deployment.generation(name)}
 
-    def _sources(self, pipeline: Pipeline) -> list[str]:
+    def _sources(self, pipeline: PlannedPipeline) -> list[str]:
         """Return the topics through which events reach a pipeline, the event topics first."""
         steps = lineage(pipeline, self._pipelines)
         copies = [topic for step in steps for topic in step.copy_topics or (step.source,)]
         return list(dict.fromkeys([*event_topics_of(pipeline, self._pipelines), *copies]))
 
-    def _inputs(self, pipeline: Pipeline) -> list[str]:
+    def _inputs(self, pipeline: PlannedPipeline) -> list[str]:
         return [*self._sources(pipeline), self._checkpoint_topic]
 
     def _source_losses(self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark]) -> list[Loss]:
@@ -245,7 +245,7 @@ class StoreCheck:
         return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
 
     def _check_results(
-        self, pipeline: Pipeline, marks: Marks, current: TopicMark
+        self, pipeline: PlannedPipeline, marks: Marks, current: TopicMark
     ) -> tuple[WrittenMark | None, list[Loss]]:
         """Return the next mark of a pipeline's written rows, and the losses of its result topic and table."""
         topic, losses = pipeline.result_topic, []
@@ -265,7 +265,7 @@ class StoreCheck:
             losses.append(Loss(pipeline.name, "table lost", reason, marks.generation, stops_services=False))
         return written, losses
 
-    def _check_table(self, pipeline: Pipeline, marks: Marks, current: TopicMark) -> WrittenMark | None:
+    def _check_table(self, pipeline: PlannedPipeline, marks: Marks, current: TopicMark) -> WrittenMark | None:
         """Return the first mark whose rows are missing, or else the newest one."""
         topic, partitions = pipeline.result_topic, len(current.ends)
         earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]

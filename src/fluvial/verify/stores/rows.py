@@ -12,8 +12,8 @@ from fluvial.avro.decoder import Decoder
 from fluvial.cassandra import prepare_cached
 from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
@@ -40,7 +40,7 @@ class RowSampler:
     session: Any
     reader: RecordReader
     decoder: Decoder
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     generation: int
 
     def missing_share(self, partition: int, first: int, committed: int) -> float | None:

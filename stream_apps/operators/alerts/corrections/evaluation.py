@@ -9,8 +9,8 @@ import numpy as np
 from fluvial.columnar.records import EARLIEST_MS, F64, I64, Mask
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.layout import NO_TIME
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.alerts.corrections.messages import Answer
 from fluvial.stream_apps.operators.alerts.corrections.pending import differences, state_bytes
 from fluvial.stream_apps.operators.alerts.kernels import ZSCORE, FinalRows, Rule, RuleState
@@ -40,13 +40,15 @@ class StoredRows(NamedTuple):
 class AlertHistory(Protocol):
     """The tables of rows and alerts. Times are epoch ms, and ranges are half-open. Only the first method does not block."""
 
-    async def wait_until_written(self, pipeline: Pipeline) -> None:
+    async def wait_until_written(self, pipeline: PlannedPipeline) -> None:
         """Wait until the tables have all rows of a pipeline, and all alerts, that Kafka has now."""
 
-    def final_rows(self, pipeline: Pipeline, column: str, key: Sequence[str], begin: int, end: int) -> StoredRows:
+    def final_rows(
+        self, pipeline: PlannedPipeline, column: str, key: Sequence[str], begin: int, end: int
+    ) -> StoredRows:
         """Return the rows of a key that start in a range."""
 
-    def first_start(self, pipeline: Pipeline, key: Sequence[str]) -> int | None:
+    def first_start(self, pipeline: PlannedPipeline, key: Sequence[str]) -> int | None:
         """Return a time before which the key has no rows; None if it has never had any."""
 
     def alerts(self, rule: AlertRule, keys: Sequence[str], begin: int, end: int) -> Mapping[str, AlertRows]:
@@ -71,7 +73,7 @@ class CorrectionJob:
     """Pending keys of a rule, as they were when the worker had processed the records before the offset ``basis``."""
 
     rule: AlertRule
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     generation: int
     basis: int
     keys: tuple[KeyToCorrect, ...]

@@ -17,11 +17,11 @@ import numpy as np
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Longs, RecordColumns, Spans
 from fluvial.declare.alert_rules import Silence
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.hashing import hash_spans
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT
 from fluvial.engine.windows import StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.alerts.state import ALERT_ROW, AlertRows
 from fluvial.transport.publisher import ProducerRecord
@@ -89,12 +89,12 @@ def key_hashes(key_columns: Sequence[Spans]) -> I64:
     return hashes.view(np.int64)
 
 
-def has_row_rules(plan: TopicPlan, pipeline: Pipeline) -> bool:
+def has_row_rules(plan: TopicPlan, pipeline: PlannedPipeline) -> bool:
     """Return whether any alert rule reads the rows of a pipeline."""
     return any(not isinstance(rule.condition, Silence) for rule in plan.alerts.get(pipeline.name, ()))
 
 
-def can_have_unmet_keys(pipeline: Pipeline) -> bool:
+def can_have_unmet_keys(pipeline: PlannedPipeline) -> bool:
     """Return whether a key can have final rows although the live windows have had no event of it.
 
     Such rows come from corrected rows upstream, from new versions of lookups, or from a replay. With a time per key, the windows
@@ -104,7 +104,7 @@ def can_have_unmet_keys(pipeline: Pipeline) -> bool:
 
 
 def request_records(
-    plan: TopicPlan, pipeline: Pipeline, *, partition: int, generation: int, rows: Mapping[str, Column]
+    plan: TopicPlan, pipeline: PlannedPipeline, *, partition: int, generation: int, rows: Mapping[str, Column]
 ) -> list[ProducerRecord]:
     """Return the requests for ``plan.topic`` after some rows were corrected or deleted; none if no rule reads them.
 

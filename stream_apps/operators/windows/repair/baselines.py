@@ -11,7 +11,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, EventColumns, Mask
-from fluvial.declare.windows import Session
 from fluvial.engine.accumulators.ordered import OrderedAccumulator
 from fluvial.engine.layout import Table, as_records, as_words, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
@@ -34,7 +33,7 @@ class Baselines:
         self._aggregation = aggregation
         self._window = aggregation.pipeline.window
         # An open session can have readings of any age, so nothing is known about the time between two closed ones.
-        self._knows_pauses = not isinstance(self._window, Session)
+        self._knows_pauses = not self._window.is_merging
         accumulators = aggregation.windows.accumulators.ordered
         names = [f"{one.name}.{name}" for one in accumulators for name in one.blank.dtype.names or ()]
         self._blank = np.zeros(1, fields(" ".join([*_HEAD, *names])))

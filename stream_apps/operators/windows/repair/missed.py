@@ -3,7 +3,6 @@
 import numpy as np
 
 from fluvial.columnar.records import I64, EventColumns, Mask
-from fluvial.declare.windows import Session
 from fluvial.engine.layout import EVENT
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.windows import Aggregated
@@ -31,13 +30,13 @@ def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
     final = np.flatnonzero(rows.longs("final").values)
     row_key = aggregated.keys[final]
     start, end, closed_at = (rows.longs(name).values[final] for name in ("window_start", "window_end", "source_offset"))
-    if isinstance(window, Session):
+    if window.is_merging:
         # A late event is a closed session, too.
         late = aggregated.late.record
         ends = KeyTimes(
             np.concatenate([row_key, inputs.key[late]]),
             np.concatenate([closed_at, inputs.offset[late]]),
-            np.concatenate([end, inputs.time[late] + window.gap_ms]),
+            np.concatenate([end, inputs.time[late] + window.merge_gap_ms]),
         )
         return events[time <= np.maximum(closed_before[events], ends.greatest_through(key, offset))]
     # If the first window of an event is closed by now, it has the event only if its row came afterwards.

@@ -7,10 +7,9 @@ import numpy as np
 
 from fluvial.aggregates import Increase, TimeWeightedMean
 from fluvial.columnar.records import I64, Column, Longs, is_null
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.engine.layout import Table
 from fluvial.engine.rows import Rows
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes
 
 
@@ -48,7 +47,7 @@ class Memory:
     right_from: I64
 
 
-def has_long_memory(pipeline: Pipeline) -> bool:
+def has_long_memory(pipeline: PlannedPipeline) -> bool:
     """Return whether a row may depend on more than one reading before its window."""
     aggregates = pipeline.named_aggregates
     return not all(
@@ -60,7 +59,7 @@ def has_long_memory(pipeline: Pipeline) -> bool:
 class SeenEvents:
     """Key and time of the events of a recomputation, as far as `find_reach` needs them."""
 
-    def __init__(self, pipeline: Pipeline) -> None:
+    def __init__(self, pipeline: PlannedPipeline) -> None:
         self._pipeline = pipeline
         self._ordered = [pipeline.named_aggregates[name] for name in pipeline.named_aggregates.ordered()]
         self._parts = [np.zeros((2 + len(self._ordered), 0), np.int64)]
@@ -90,13 +89,13 @@ class SeenEvents:
 
 
 def find_reach(
-    pipeline: Pipeline, entries: Table, rows: Rows, row_keys: I64, events: SeenEvents, memory: Memory | None
+    pipeline: PlannedPipeline, entries: Table, rows: Rows, row_keys: I64, events: SeenEvents, memory: Memory | None
 ) -> Reach:
     """Return the reach of entries, from the rows and events that a recomputation has found around them."""
     window, keys = pipeline.window, entries["key"]
     first, last = entries["first"], np.maximum(entries["last"], entries["reach"])
     # An event at the very end of a session still joins it.
-    gap_ms, joins = (window.gap_ms, 1) if isinstance(window, Session) else (0, 0)
+    gap_ms, joins = (window.merge_gap_ms, 1) if window.is_merging else (0, 0)
 
     def end_through(times: I64) -> I64:
         if not gap_ms:

@@ -7,12 +7,11 @@ import numpy as np
 
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.engine.keys import key_spans, parse_integers
 from fluvial.engine.layout import EVENT, NO_TIME, Table
 from fluvial.engine.rows import Rows
 from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_VERSION
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookup.enrichment import MATCHED_SINCE, MATCHED_UNTIL
@@ -52,7 +51,7 @@ MOST_STATE_BYTES = 128 << 20
 WIDENING = 8
 
 
-def without_lateness(pipeline: Pipeline) -> Pipeline:
+def without_lateness(pipeline: PlannedPipeline) -> PlannedPipeline:
     """Return a pipeline whose windows never close, without early rows."""
     return replace(pipeline, early_ms=0, lateness_ms=NEVER_LATE_MS, idle_timeout_ms=NEVER_IDLE_MS)
 
@@ -156,7 +155,7 @@ class Recomputation:
         unread = yield from self._without_lost_windows()
         # Ordered aggregates need the readings around a window, unless a baseline has those before it.
         needs_neighbours = job.baselines is None and self._pipeline.named_aggregates.ordered()
-        margin = window.length_ms if needs_neighbours or isinstance(window, Session) else 0
+        margin = window.length_ms if needs_neighbours or window.is_merging else 0
         before, after = np.full(len(unread), margin), np.full(len(unread), margin if job.baselines is None else ENDLESS)
         while len(unread):
             entries = job.entries[unread]
@@ -244,7 +243,7 @@ class Recomputation:
         is_lost = self._reader.lacks_events(
             reach.needed_first, reach.needed_last, job.first_offsets[unread], self._complete_after(entries)
         )
-        first_start = reach.needed_first if isinstance(window, Session) else window.first_start(reach.first)
+        first_start = reach.needed_first if window.is_merging else window.first_start(reach.first)
         for kept in self._ranges:
             if kept.is_kept:
                 is_lost |= (first_start < kept.end) & (reach.known_last >= kept.begin)
@@ -273,10 +272,10 @@ class Recomputation:
         window, waiting = self._pipeline.window, entries.copy()
         waiting["events"], waiting["reach"] = 0, reach.known_last
         undone = np.maximum(entries["first"], closed)
-        if isinstance(window, Session):
+        if window.is_merging:
             waiting["first"], wake_at = np.where(reach.own_end <= closed, undone + 1, entries["first"]), reach.known_end
             # Through the last event of the corrected session, so that the live rows of all its parts are left out.
-            waiting["reach"] = reach.known_end - window.gap_ms
+            waiting["reach"] = reach.known_end - window.merge_gap_ms
         else:
             waiting["first"], wake_at = undone, window.end_of(window.first_start(undone))
         waiting["wake_at"] = np.where(reach.known_end > closed, wake_at, ENDLESS)
@@ -314,7 +313,7 @@ class _Windows:
             exported=job.exported,
         )
         self.events = SeenEvents(pipeline)
-        self._starts = SessionStarts(pipeline.window.gap_ms) if isinstance(pipeline.window, Session) else None
+        self._starts = SessionStarts(pipeline.window.merge_gap_ms) if pipeline.window.is_merging else None
         self.versions = Versions(pipeline.rekey, job.generation) if pipeline.rekey and pipeline.reads_rows else None
         # int64[2, n]: key id and time of copies that a correction has replaced, and of events as they were once joined.
         self._superseded = [np.zeros((2, 0), np.int64)]
@@ -434,5 +433,5 @@ def _joined(job: Job, batch: StageBatch) -> StageBatch:
     return batch if job.join is None else job.join.current.apply(batch)
 
 
-def _key_hashes(pipeline: Pipeline, batch: StageBatch) -> I64:
+def _key_hashes(pipeline: PlannedPipeline, batch: StageBatch) -> I64:
     return hash_keys(key_spans(batch.events.columns, pipeline.key))

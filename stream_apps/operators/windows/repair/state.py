@@ -8,12 +8,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, Column, EventColumns, Mask, RecordColumns, take
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import Table
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, store_table, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_ROW
 from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.windows.previews import Previews
@@ -52,7 +52,7 @@ class Job:
         previews: the open windows of its source that count in its early rows (R49).
     """
 
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     partition: int
     generation: int
     exported: frozenset[str]
