@@ -37,6 +37,15 @@ class BatchRequest(NamedTuple):
     answered: Callable[[BaseException | None], None]
 
 
+class _SentRequest(NamedTuple):
+    """A request, and the stream on which its response will arrive."""
+
+    request: BatchRequest
+    pool: Any
+    connection: Any
+    stream: int
+
+
 class BurstSender:
     """Sends batches through a session of `fluvial.cassandra.connect`; ``execute`` sends one of them the ordinary way."""
 
@@ -52,13 +61,14 @@ class BurstSender:
     def send(self, requests: Sequence[BatchRequest]) -> None:
         """Send batches. Call it in an event loop."""
         # Whoever removes a request reports its outcome: the driver's thread, or the timer.
-        unanswered = dict(enumerate(requests))
+        unanswered: dict[int, _SentRequest] = {}
         frames: dict[Any, list[bytes]] = {}
         for number, request in enumerate(requests):
             if (borrowed := self._borrow_stream(request)) is None:
-                self._execute(unanswered.pop(number))
+                self._execute(request)
                 continue
             pool, connection, stream = borrowed
+            unanswered[number] = _SentRequest(request, pool, connection, stream)
             receive = partial(self._receive, pool, connection, unanswered, number)
             connection._requests[stream] = receive, _decode_response, None
             frames.setdefault(connection, []).append(self._encode(request, stream))
@@ -93,12 +103,13 @@ class BurstSender:
         return b"".join((start, request.body, self._ending))
 
     def _receive(
-        self, pool: Any, connection: Any, unanswered: dict[int, BatchRequest], number: int, response: Any
+        self, pool: Any, connection: Any, unanswered: dict[int, _SentRequest], number: int, response: Any
     ) -> None:
-        """Handle a response, or the loss of the connection. Until then, the stream stays in use even after a timeout."""
+        """Handle a response, or the loss of the connection."""
         pool.return_connection(connection)
-        if (request := unanswered.pop(number, None)) is None:
+        if (sent := unanswered.pop(number, None)) is None:
             return
+        request = sent.request
         if isinstance(response, PreparedQueryNotFound):
             self._execute(request)
         elif isinstance(response, ErrorMessage):
@@ -114,10 +125,29 @@ def _decode_response(version: int, user_types: Any, stream: int, flags: int, opc
     return ProtocolHandler.decode_message(version, user_types, stream, flags, opcode, *rest)
 
 
-def _time_out(unanswered: dict[int, BatchRequest]) -> None:
-    for number in list(unanswered):
-        if (request := unanswered.pop(number, None)) is not None:
-            request.answered(OperationTimedOut("no response within cassandra.request_timeout_seconds"))
+def _time_out(unanswered: dict[int, _SentRequest]) -> None:
+    for number, (request, pool, connection, stream) in unanswered.copy().items():
+        # Without the lock, a response could free the stream for another request between these two steps.
+        with connection.lock:
+            if unanswered.pop(number, None) is None:
+                continue
+            is_orphaned = _orphan_stream(connection, stream)
+        if is_orphaned and not pool.is_shutdown:
+            pool.return_connection(connection, stream_was_orphaned=True)
+        request.answered(OperationTimedOut("no response within cassandra.request_timeout_seconds"))
+
+
+def _orphan_stream(connection: Any, stream: int) -> bool:
+    """Stop waiting for a response; return False if the driver is already handling it. The caller has the connection's lock.
+
+    The driver frees an orphaned stream when its response arrives, and replaces a connection that has too many of them.
+    """
+    if connection._requests.pop(stream, None) is None:
+        return False
+    orphans = connection.orphaned_request_ids
+    orphans.add(stream)
+    connection.orphaned_threshold_reached |= len(orphans) >= connection.orphaned_threshold
+    return True
 
 
 def _pack_frames(connection: Any, frames: Sequence[bytes]) -> bytes:

@@ -187,6 +187,39 @@ async def test_each_request_of_a_burst_has_one_outcome_and_frees_its_stream(monk
     assert node.connection.in_flight == 0
 
 
+async def test_driver_replaces_a_connection_on_which_too_many_requests_have_timed_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = Node(5, monkeypatch)
+    node.connection.orphaned_threshold = 2
+    node.session.cluster.connection_factory.return_value = replacement = Node(5, monkeypatch).connection
+
+    async def time_out(body: bytes) -> None:
+        node.send(body, timeout_seconds=0)
+        await asyncio.sleep(0.001)  # timers run in order
+
+    await time_out(b"first")
+    await time_out(b"second")
+    node.session.submit.assert_not_called()
+    await time_out(b"third")
+    replace_connection, connection = node.session.submit.call_args.args
+    replace_connection(connection)
+    node.send(b"fourth")
+
+    assert node.connection.is_closed
+    assert replacement.in_flight == 1
+
+
+def test_driver_frees_a_stream_only_after_its_callback(monkeypatch: pytest.MonkeyPatch) -> None:
+    node = Node(5, monkeypatch)
+    connection, stream = node.session._pools["host"].borrow_connection(timeout=0)
+    was_free = []
+    connection._requests[stream] = lambda response: was_free.append(stream in connection.request_ids), Mock(), None
+    node.respond(stream, ResultMessage.opcode, b"")
+    assert was_free == [False]
+    assert stream in connection.request_ids
+
+
 async def test_lost_connection_fails_its_requests_and_leaves_later_ones_to_the_driver(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
