@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from cassandra.metadata import protect_name, protect_value
+from cassandra.protocol import ConfigurationException
 
 from fluvial.errors import ProvisioningError
 from fluvial.plan.planned import PlannedPipeline
@@ -104,11 +105,13 @@ def apply_migrations(session: CqlSession, keyspace: str, migrations: tuple[Migra
 
 def create(session: CqlSession, statement: str) -> None:
     """Run a statement that creates or alters a table, with a compaction strategy that the server has."""
-    if _UNIFIED.search(statement):
-        row = session.execute("SELECT release_version FROM system.local", timeout=DDL_SECONDS).one()
-        if int(row.release_version.split(".")[0]) < 5:
-            statement = _UNIFIED.sub(_SIZE_TIERED, statement)
-    session.execute(statement, timeout=DDL_SECONDS)
+    try:
+        session.execute(statement, timeout=DDL_SECONDS)
+    except ConfigurationException:
+        # The release does not tell which strategies a compatible server has: Astra has only the unified one.
+        if not _UNIFIED.search(statement):
+            raise
+        session.execute(_UNIFIED.sub(_SIZE_TIERED, statement), timeout=DDL_SECONDS)
 
 
 def _applied(session: CqlSession, migration: Migration, recorded: str | None, missing: frozenset[str]) -> Finding:

@@ -1,36 +1,42 @@
-"""Compaction strategies of new tables: Cassandra 4 lacks the unified one."""
+"""Compaction strategies of new tables: Cassandra 4 lacks the unified one, and Astra has no other."""
 
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from cassandra.protocol import ConfigurationException
 
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.provision.tables import create, migrations_in, statements
 
+UNIFIED = "UnifiedCompactionStrategy"
+SIZE_TIERED = "SizeTieredCompactionStrategy"
+SHIPPED = [statement for migration in migrations_in(SCHEMA_DIR, "fluvial") for statement in statements(migration.text)]
+
 
 class Session:
-    """A server of one release that records the statements that change its schema."""
+    """A server that rejects the statements with a certain word, and records the others."""
 
-    def __init__(self, release: str) -> None:
-        self.release = release
-        self.created: list[str] = []
+    def __init__(self, unknown_word: str) -> None:
+        self.unknown_word = unknown_word
+        self.accepted: list[str] = []
 
-    def execute(self, query: str, parameters: Any = None, timeout: float = 0) -> Any:
-        if query.startswith("SELECT"):
-            return SimpleNamespace(one=lambda: SimpleNamespace(release_version=self.release))
-        self.created.append(query)
-        return None
+    def execute(self, query: str, parameters: Any = None, timeout: float = 0) -> None:
+        if self.unknown_word in query:
+            error = ConfigurationException(ConfigurationException.error_code, f"unknown: {self.unknown_word}", None)
+            raise error.to_exception()
+        self.accepted.append(query)
 
 
-@pytest.mark.parametrize(
-    ("release", "unified"), [("5.0.9", True), ("5.1-SNAPSHOT", True), ("4.1.10", False), ("3.0.8", False)]
-)
-def test_shipped_tables_use_a_strategy_that_the_release_has(release: str, unified: bool) -> None:
-    session = Session(release)
-    for migration in migrations_in(SCHEMA_DIR, "fluvial"):
-        for statement in statements(migration.text):
-            create(session, statement)
-    assert any("UnifiedCompactionStrategy" in s for s in session.created) is unified
-    assert any("SizeTieredCompactionStrategy" in s for s in session.created) is not unified
-    assert not any("scaling_parameters" in s for s in session.created if "SizeTiered" in s)
+@pytest.mark.parametrize(("missing", "used"), [(UNIFIED, SIZE_TIERED), (SIZE_TIERED, UNIFIED)])
+def test_shipped_tables_use_a_strategy_that_the_server_has(missing: str, used: str) -> None:
+    session = Session(missing)
+    for statement in SHIPPED:
+        create(session, statement)
+    assert [used in statement for statement in session.accepted] == [UNIFIED in statement for statement in SHIPPED]
+    assert not any("scaling_parameters" in statement for statement in session.accepted if SIZE_TIERED in statement)
+
+
+def test_other_errors_of_a_statement_are_raised() -> None:
+    for statement in SHIPPED:
+        with pytest.raises(ConfigurationException, match="unknown: colour"):
+            create(Session("colour"), f"{statement} AND colour = 1")
