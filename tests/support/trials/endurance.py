@@ -24,6 +24,8 @@ from support.trials.report import ENDURANCE_ROW
 from support.trials.trial import PEAK_MB, SESSION_SECONDS
 
 FAULT_SECONDS, SAMPLE_SECONDS = 30.0, 15.0
+# The state is sampled between faults. This allows for a killed server that has to start again.
+STATE_SAMPLE_SECONDS = 3 * FAULT_SECONDS
 UNRELIABLE_SHARE = 0.005
 # Each topic gets an event of the last days so often.
 HISTORY_SECONDS = 10.0

@@ -3,6 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from math import ceil
 from statistics import median
 from typing import NamedTuple
 
@@ -66,6 +67,16 @@ def part_of_state(component: str, array: str) -> str:
     return IDENTITIES_OF_DAYS if array == "windows.identities" and component in IDENTITY_LIFETIMES_MS else OTHER_STATE
 
 
+def check_duration(seconds: float, seconds_between_samples: float) -> None:
+    """Raise a ValueError if a run is too short to have a sample in each of the compared periods."""
+    shortest_share = min(end - begin for begin, end in (*PERIODS, *PERIODS_OF_STATE))
+    least_minutes = ceil(seconds_between_samples / shortest_share / 60)
+    if not seconds >= 60 * least_minutes:
+        raise ValueError(
+            f"MINUTES={seconds / 60:g} is too short to tell whether memory and state level off; use at least {least_minutes}"
+        )
+
+
 class Levels:
     """Samples by subject and unit. Their times are shares of the run."""
 
@@ -100,16 +111,22 @@ class Levels:
 
     def find_violations(self) -> Iterator[str]:
         """Yield what was still growing, or has exceeded its ceiling."""
+        for subject, unit in self._samples:
+            if not all(self._amounts_by_period(subject, unit)):
+                yield f"{subject}: a compared period has no sample of the {unit}; run for longer"
         yield from (f"still growing: {level}" for level in self.compare() if not level.has_levelled_off)
         for subject, share in self.shares_of_ceilings.items():
             if share > 1:
                 yield f"{subject}: {share:.0%} of its ceiling"
 
     def compare(self) -> Iterator[Level]:
-        """Yield the level of each quantity. All must have samples in both periods."""
-        for (subject, unit), samples in sorted(self._samples.items()):
-            periods = PERIODS_OF_STATE if unit == "MB of state" else PERIODS
-            earlier, later = (
-                median(amount for share, amount in samples if begin <= share <= end) for begin, end in periods
-            )
-            yield Level(subject, unit, earlier, later)
+        """Yield the level of each quantity that has samples in both periods."""
+        for subject, unit in sorted(self._samples):
+            earlier, later = self._amounts_by_period(subject, unit)
+            if earlier and later:
+                yield Level(subject, unit, median(earlier), median(later))
+
+    def _amounts_by_period(self, subject: str, unit: str) -> list[list[float]]:
+        samples = self._samples[subject, unit]
+        periods = PERIODS_OF_STATE if unit == "MB of state" else PERIODS
+        return [[amount for share, amount in samples if begin <= share <= end] for begin, end in periods]

@@ -11,7 +11,7 @@ from fluvial.declare.topics import READINGS
 from fluvial.stream_apps.repair.index import MOST_ENTRIES, TimeIndex
 from fluvial.stream_apps.shipped import SITE_DAY
 from support.repairs import SteppedWorker
-from support.trials.levels import TIME_INDEX_BYTES, Levels, StateArray
+from support.trials.levels import TIME_INDEX_BYTES, Levels, StateArray, check_duration
 
 
 @pytest.mark.parametrize(
@@ -103,3 +103,19 @@ def test_time_index_stays_under_its_ceiling_when_it_grows_during_a_repair():
     index.learn(copy_of_the_repair)
 
     assert index.slices.nbytes <= TIME_INDEX_BYTES
+
+
+def test_run_that_is_too_short_for_its_samples_is_refused():
+    check_duration(600, seconds_between_samples=90)
+    with pytest.raises(ValueError, match=r"MINUTES=2 is too short .* at least 10$"):
+        check_duration(120, seconds_between_samples=90)
+
+
+def test_period_without_samples_is_a_violation():
+    levels = Levels()
+    levels.add(0.6, "worker", "MB of memory", 200)
+
+    assert levels.describe() == []
+    assert list(levels.find_violations()) == [
+        "worker: a compared period has no sample of the MB of memory; run for longer"
+    ]
