@@ -5,6 +5,7 @@ are kept in a file. No broker keeps messages at QoS 0 for a bridge that is away,
 
 paho makes three system calls per message and one per acknowledgement. Here its client has a buffered socket: complete PUBLISH
 packets (MQTT 5 and 3.1.1, 3.3) are parsed many at a time. paho handles everything else, and incomplete packets.
+tests/contract/test_paho_internals.py verifies the private parts of paho that this needs.
 """
 
 import asyncio

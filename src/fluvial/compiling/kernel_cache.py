@@ -6,6 +6,8 @@ of all kernel sources. It is chosen when the first kernel is called, so that imp
 
 An installation may come with a cache of its own, as the container image does. That one is only read, so it also works on a
 read-only file system, and for any user.
+
+tests/contract/test_numba_internals.py verifies the private parts of numba that are used here.
 """
 
 import contextlib

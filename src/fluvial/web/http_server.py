@@ -1,7 +1,7 @@
 """uvicorn as a public HTTP server: limits for connections, large headers, slow requests and slow readers.
 
 uvicorn alone waits indefinitely for a request to arrive and for its response to be read, collects headers without a
-limit, and accepts every connection.
+limit, and accepts every connection. tests/contract/test_uvicorn_internals.py verifies the internals that are used here.
 """
 
 import asyncio

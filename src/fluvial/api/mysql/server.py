@@ -1,4 +1,7 @@
-"""Accept connections of the MySQL protocol. mysql-mimic exchanges the handshake and dispatches commands."""
+"""Accept connections of the MySQL protocol. mysql-mimic exchanges the handshake and dispatches commands.
+
+tests/contract/test_mysql_mimic_internals.py verifies the internals that this package uses.
+"""
 
 import asyncio
 import itertools

@@ -2,13 +2,11 @@
 
 import socket
 
-import paho.mqtt.client as paho
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from paho.mqtt.enums import CallbackAPIVersion
 
-from fluvial.producers.gateway.mqtt import BufferedClient, BufferedSocket, PublishPacket, parse_publishes
+from fluvial.producers.gateway.mqtt import BufferedSocket, PublishPacket, parse_publishes
 
 PINGRESP = b"\xd0\x00"
 MESSAGES = st.builds(
@@ -98,23 +96,3 @@ def test_buffered_socket_returns_every_byte_once() -> None:
         with pytest.raises(BlockingIOError):
             buffered.recv(1)
         assert buffered.fileno() == ours.fileno()
-
-
-def test_received_messages_keep_the_connection_alive_for_paho() -> None:
-    ours, theirs = socket.socketpair()
-    with ours, theirs:
-        client = BufferedClient(CallbackAPIVersion.VERSION2, "c", protocol=paho.MQTTv5)
-        client._sock = BufferedSocket(ours)  # type: ignore[assignment]
-        before, client._last_bytes_received = client._last_bytes_received, 0.0
-        theirs.sendall(packet(PublishPacket("t", b"x", 1, 1, repeated=False)))
-        client.loop_read()
-        assert client._last_bytes_received >= before > 0
-        client._sock = None
-
-
-def test_ended_client_closes_its_sockets() -> None:
-    client = BufferedClient(CallbackAPIVersion.VERSION2, "c", protocol=paho.MQTTv5)
-    client.loop_start()
-    pair = client._sockpairR, client._sockpairW
-    client.end()
-    assert [end.fileno() for end in pair if end] == [-1, -1]
