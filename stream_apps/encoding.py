@@ -59,6 +59,7 @@ def encode_output(
             *parts,
             *((writers.alerts, record_keys(alerts, ("rule", "key")), alerts) for alerts in output.alerts),
             *((plan.late_topic, keys, columns) for keys, columns in output.late),
+            *((records.topic, records.keys, records.columns) for records in output.plain),
         )
     ]
     encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]

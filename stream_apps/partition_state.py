@@ -5,6 +5,7 @@ from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
+from fluvial.stream_apps.operators.windows.silent_keys import SilentKeys
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import can_join
@@ -21,13 +22,16 @@ class PartitionState:
     unfinished: set[asyncio.Task[None]] = field(default_factory=set)
     checkpointing: asyncio.Lock = field(default_factory=asyncio.Lock)
     checkpointed: int = -1
-    # When overdue rows were last looked for.
-    searched_at: float = 0.0
+    flushed_at: float = 0.0
     # The state is ahead of the published output: it must not be checkpointed.
     broken: bool = False
     has_new_repairs: bool = False
     # The newest batches, if their processing has not started. They are processed together.
     waiting: list[FetchedBatch] = field(default_factory=list)
+    silent_keys: SilentKeys = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.silent_keys = SilentKeys(self.stage)
 
     def can_join(self, batch: FetchedBatch, most_bytes: int) -> bool:
         """Return whether a batch may be added to the waiting ones. Those of a backlog are as large as they should be."""

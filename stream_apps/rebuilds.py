@@ -1,4 +1,4 @@
-"""What rebuilds mean for the stage of one partition: generations, the records to skip, and the rows to withhold."""
+"""What rebuilds mean for the stage of one partition: generations, and the records to skip."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -6,13 +6,10 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columnar.records import Column, Longs, Mask, Spans, take
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
 
@@ -22,21 +19,18 @@ def seed_name(topic: str) -> str:
     return f"{topic}@archive"
 
 
-def reader_of(rekey: PlannedRekey) -> str:
-    """Return the name under which rebuilds of these copies are recorded."""
-    return rekey.topic if rekey.selection is None else rekey.selection.name
+def repetition_name(follower: str, head: str) -> str:
+    """Return the name of the operator that computes the rows of ``head`` again, for a follower that was added later."""
+    return f"{follower}:{head}"
 
 
 def operator_owners(plan: TopicPlan) -> dict[str, str]:
     """Return the pipeline or rekeyed topic whose rebuild replaces an operator's state, by the operator's name."""
     owners = {}
-    for pipeline in plan.pipelines:
-        owners[pipeline.name] = owners[f"rekey:{pipeline.repartition_topic}"] = pipeline.name
-        owners |= {f"alert:{rule.name}": pipeline.name for rule in plan.alerts.get(pipeline.name, ())}
-        for rekey in plan.forwards.get(pipeline.name, ()):
-            owners[f"rekey:{rekey.topic}"] = owners[f"rekey:{rekey.topic}:{pipeline.name}"] = reader_of(rekey)
-    for rekey in (*plan.rekeys, *(joining.join_input for joining in plan.joined_by)):
-        owners[f"rekey:{rekey.topic}"] = owners[reader_of(rekey)] = reader_of(rekey)
+    for step in plan.steps:
+        owners |= dict.fromkeys((step.name, *step.exclusive_names), step.owner)
+        for follower in step.followers:
+            owners |= dict.fromkeys((follower.name, repetition_name(follower.name, step.name)), follower.owner)
     return owners
 
 
@@ -58,7 +52,6 @@ class StageRebuilds:
             for rebuild in deployment.rebuilds[owner].by_topic()
             if rebuild.topic == plan.topic and partition < len(rebuild.end_offsets)
         }
-        self._horizons = {p.name: horizon for p in plan.pipelines if (horizon := deployment.horizon(p.name))}
         self._event_time = plan.event_time
 
     def generation(self, operator: str) -> int:
@@ -116,38 +109,3 @@ class StageRebuilds:
             is_skipped |= batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before
         is_skipped &= (batch.kind == EVENT) & (batch.offset < rebuild.end_offsets[self._partition])
         return replace(batch, kind=np.where(is_skipped, np.uint8(FILTERED), batch.kind)) if is_skipped.any() else batch
-
-    def withhold_incomplete(self, output: StageOutput) -> StageOutput:
-        """Return an output without the rows and alerts of windows that may lack deleted events."""
-        if not self._horizons:
-            return output
-        alerts = [self._complete_rows(_pipeline_of(columns), columns) for columns in output.alerts]
-        return replace(
-            output,
-            rows=self._complete_parts(output.rows),
-            deleted=self._complete_parts(output.deleted),
-            alerts=[columns for columns in alerts if len(columns["window_start"])],
-        )
-
-    def _complete_parts(
-        self, parts: list[tuple[PlannedPipeline, dict[str, Column]]]
-    ) -> list[tuple[PlannedPipeline, dict[str, Column]]]:
-        complete = [(pipeline, self._complete_rows(pipeline.name, columns)) for pipeline, columns in parts]
-        return [(pipeline, columns) for pipeline, columns in complete if len(columns["window_start"])]
-
-    def _complete_rows(self, pipeline: str, columns: Mapping[str, Column]) -> dict[str, Column]:
-        start, end = columns["window_start"], columns["window_end"]
-        assert isinstance(start, Longs)
-        assert isinstance(end, Longs)
-        horizon = self._horizons.get(pipeline)
-        is_withheld: Mask | None = horizon.withholds(start.values, end.values) if horizon else None
-        if is_withheld is None or not is_withheld.any():
-            return dict(columns)
-        return {name: take(column, np.flatnonzero(~is_withheld)) for name, column in columns.items()}
-
-
-def _pipeline_of(alerts: Mapping[str, Column]) -> str:
-    """Return the pipeline of the alerts of one rule."""
-    names = alerts["pipeline"]
-    assert isinstance(names, Spans)
-    return (names.bytes_at(0) or b"").decode() if len(names) else ""

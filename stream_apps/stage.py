@@ -2,39 +2,31 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, cast
 
 import numpy as np
 
-from fluvial.columnar.records import I64, EventColumns, RecordColumns, RowError, before_offset
-from fluvial.engine.layout import EVENT, FOREVER, NO_TIME
+from fluvial.columnar.records import EventColumns, RecordColumns, RowError, before_offset
+from fluvial.diagnostics.metrics import MetricSpec
+from fluvial.engine.flush import Flush, FlushReason
+from fluvial.engine.layout import EVENT
 from fluvial.engine.snapshots import SnapshotBuffer
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
 from fluvial.plan.descriptions import describe_pipeline
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.alerts.operator import AlertOperator
-from fluvial.stream_apps.operators.copy.repartition import EventRepartition, RowRepartition
-from fluvial.stream_apps.operators.join.inputs import JoinInput
-from fluvial.stream_apps.operators.join.operator import JoinOperator
-from fluvial.stream_apps.operators.join.pending import JoinRepairs
+from fluvial.plan.steps import Step
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
-from fluvial.stream_apps.operators.lookup.table import LookupTable
-from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, StageOutput
-from fluvial.stream_apps.operators.windows.operator import RepeatingWindowOperator, WindowOperator
-from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
-from fluvial.stream_apps.operators.windows.silent_keys import closing_ticks, is_closed_by_ticks, overtaken_ticks
+from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, OperatorContext, StageOutput
+from fluvial.stream_apps.operators.registry import build_operator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
-from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of
-from fluvial.stream_apps.repair.ranges import ENDLESS
+from fluvial.stream_apps.rebuilds import StageRebuilds, repetition_name
+from fluvial.stream_apps.repair.protocol import Repairs
 from fluvial.stream_apps.validation import Rejection, take_batch, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
-from fluvial.transport.publisher import ProducerRecord
 
-_Windows = TypeVar("_Windows", bound=WindowOperator)
-_Repartition = TypeVar("_Repartition", EventRepartition, RowRepartition)
+_Operator = TypeVar("_Operator", bound=Operator)
 
 
 class EventDecoder(Protocol):
@@ -48,6 +40,7 @@ class Branch:
     """Operators that have processed the same records. Branches are independent of each other.
 
     Attributes:
+        step: that of the head.
         head: reads the records.
         followers: read the rows of the head.
         next_offset: the offset after the processed records.
@@ -56,6 +49,7 @@ class Branch:
         repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
     """
 
+    step: Step
     head: Operator
     followers: list[Follower] = field(default_factory=list)
     next_offset: int = 0
@@ -105,39 +99,24 @@ class PartitionStage:
         self.skipped = 0
         # How many offsets followed the last batch when it was fetched, and the timestamp of its last record.
         self.unread_offsets = 0
-        self._newest_record_ms: int | None = None
-        # By pipeline, the time of each key at the last call of `overtaken_ticks`.
-        self._key_times: dict[str, I64] = {}
+        self.newest_record_ms: int | None = None
         self._partitioning = partitioning
         self.placement = Placement()
-        self.branches = [
-            self._new_branch(self._new_repartition(EventRepartition, rekey, plan.event_time), [])
-            for rekey in plan.rekeys
-            if rekey.join is None
-        ]
-        for rekey in plan.joined_by:
-            generation = self.rebuilds.deployment.generation(reader_of(rekey))
-            side = JoinInput(rekey, plan.topic, partition=partition, generation=generation)
-            self.branches.append(self._new_branch(side, []))
-        # By pipeline name.
-        self.aggregations: dict[str, Aggregation] = {}
-        self._window_repairs: dict[str, WindowRepairs] = {}
-        for pipeline in plan.pipelines:
-            windows = self._new_windows(WindowOperator, pipeline)
-            self.aggregations[pipeline.name] = windows.aggregation
-            if windows.repairs is not None:
-                self._window_repairs[pipeline.name] = windows.repairs
-            followers: list[Follower] = [
-                self._new_repartition(RowRepartition, rekey, "window_start")
-                for rekey in plan.forwards.get(pipeline.name, ())
-            ]
-            followers += [
-                AlertOperator(rule, windows.aggregation, upstream_partitions)
-                for rule in plan.alerts.get(pipeline.name, ())
-            ]
-            self.branches.append(self._new_branch(windows, followers))
-        self.repairs: dict[str, WindowRepairs | JoinRepairs] = dict(self._window_repairs)
-        self.join = None if plan.join is None else self._add_join(plan.join)
+        self.branches = [self._new_branch(step) for step in plan.steps]
+        #: The invalidations of the operators that have any, by the owner of their step.
+        self.repairs: dict[str, Repairs] = {
+            branch.step.owner: branch.head.repairs for branch in self.branches if branch.head.repairs is not None
+        }
+
+    def operators_of(self, kind: type[_Operator]) -> list[_Operator]:
+        """Return the publishing operators of a class, for the background tasks that belong to it."""
+        operators = [operator for branch in self._publishing_branches() for operator in branch.operators]
+        return [operator for operator in operators if isinstance(operator, kind)]
+
+    def live_branches(self) -> list[Branch]:
+        """Return the branches that are not catching up."""
+        live_offset = self.live_offset
+        return [branch for branch in self._publishing_branches() if branch.next_offset == live_offset]
 
     @property
     def next_offset(self) -> int:
@@ -167,9 +146,8 @@ class PartitionStage:
     @property
     def newest_ms(self) -> int | None:
         """The event time (epoch ms) that the partition has reached; None before the first event or tick."""
-        times = [aggregation.windows.partition_time for aggregation in self.aggregations.values()]
-        times += [self.join.time] if self.join and self.join.time > -ENDLESS else []
-        return max((time for time in times if time > NO_TIME), default=None)
+        times = [branch.head.newest_ms for branch in self._publishing_branches()]
+        return max((time for time in times if time is not None), default=None)
 
     def skip(self, lost: int, first: int) -> None:
         """Continue at offset ``first``, ``lost`` offsets after the required one, as an operator has decided."""
@@ -205,7 +183,7 @@ class PartitionStage:
         self.dead_lettered += len(output.dead)
         self.unread_offsets = max(log_end - records.next_offset, 0)
         if len(records):
-            self._newest_record_ms = int(records.timestamp[-1])
+            self.newest_record_ms = int(records.timestamp[-1])
         return output
 
     def catch_up(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
@@ -226,120 +204,47 @@ class PartitionStage:
                 self.branches = [other for other in self.branches if other is not branch]
         return output
 
-    def open_rows(self) -> StageOutput:
-        """Return early rows of all open windows, for the end of a bounded run."""
+    def flush(self, request: Flush) -> StageOutput:
+        """Return the dirty rows that are due. They count as published from now on."""
         output = StageOutput()
-        for branch in self.branches:
-            if isinstance(branch.head, WindowOperator) and branch.repeats is None:
-                branch.head.add_open_rows(output)
-        output.rows.extend(self.unreplaced_rows().rows)
-        return output
-
-    def unreplaced_rows(self) -> StageOutput:
-        """Return the final rows that have waited for a repair in vain (R94). They count as published from now on."""
-        taken = (
-            (self.aggregations[name].pipeline, r.take_unreplaced_rows()) for name, r in self._window_repairs.items()
-        )
-        return StageOutput(rows=[(pipeline, rows) for pipeline, rows in taken if rows is not None])
-
-    def overdue_rows(self, now: float) -> StageOutput:
-        """Return early rows with the events that have waited too long for one (R37), and previews for rollups (R49).
-
-        ``now`` is a monotonic time in seconds.
-        """
-        output = self.unreplaced_rows()
-        for branch, windows in self._live_windows():
-            windows.add_overdue_rows(now, output)
-            for follower in branch.followers:
-                if isinstance(follower, RowRepartition):
-                    follower.add_previews(windows, now, output)
-        return output
-
-    def closing_ticks(self, silence_ms: int) -> list[ProducerRecord]:
-        """Return ticks for this partition that close the windows of silent keys, if alerts or rollups wait for them (R38)."""
-        if self.is_backlog or self._newest_record_ms is None:
-            return []
-        return [
-            tick
-            for branch, windows in self._live_windows()
-            if is_closed_by_ticks(self.plan, windows.aggregation.pipeline)
-            for tick in closing_ticks(
-                windows.aggregation, branch.followers, newest_record_ms=self._newest_record_ms, silence_ms=silence_ms
-            )
-        ]
-
-    def overtaken_ticks(self) -> list[ProducerRecord]:
-        """Return ticks for the windows that rollups have not waited for, if their keys have paused since the last call (R50)."""
-        ticks: list[ProducerRecord] = []
-        for name, aggregation in self._rolled_up_by_key_time():
-            if name in self._key_times:
-                ticks += overtaken_ticks(aggregation, self._key_times[name])
-            self._key_times[name] = aggregation.windows.keys["time"].copy()
-        return ticks
-
-    def last_ticks(self) -> list[ProducerRecord]:
-        """Return `overtaken_ticks` for the end of a bounded run, when all keys have paused."""
-        return [
-            tick
-            for _, aggregation in self._rolled_up_by_key_time()
-            for tick in overtaken_ticks(aggregation, aggregation.windows.keys["time"])
-        ]
-
-    def _rolled_up_by_key_time(self) -> Iterator[tuple[str, Aggregation]]:
-        for _, windows in self._live_windows():
-            if windows.name in self.plan.forwards and is_closed_by_ticks(self.plan, windows.aggregation.pipeline):
-                yield windows.name, windows.aggregation
-
-    @property
-    def awaits_identity(self) -> bool:
-        """Whether a pipeline has got an identity since its checkpoint, and needs `identify_from`."""
-        return any(aggregation.identified_from == FOREVER for aggregation in self.aggregations.values())
-
-    def identify_from(self, offset: int) -> None:
-        """Let these pipelines recognise duplicates from an offset on that no worker has processed yet (R36)."""
-        for aggregation in self.aggregations.values():
-            if aggregation.identified_from == FOREVER:
-                aggregation.identified_from = offset
-
-    def lacks_versions(self, table: LookupTable, position: int) -> bool:
-        """Return whether a pipeline joins a lookup, and has not reached a mark of this position."""
-        joins = [b.head.join.current for b in self.branches if isinstance(b.head, WindowOperator) and b.head.join]
-        return any(t is table and at < position for j in joins for t, at in zip(j.tables, j.positions, strict=True))
-
-    def held_rows(self) -> StageOutput:
-        """Return the rows that the backlog has held back so far. They count as published from now on."""
-        output = StageOutput()
-        for _, windows in self._live_windows():
-            windows.release_rows(output)
+        for branch in self._publishing_branches():
+            # The next records would replace the early rows of a branch that is catching up.
+            is_behind = branch.next_offset < self.live_offset and request.reason is not FlushReason.END_OF_RUN
+            for operator in branch.operators:
+                operator.flush(Flush(FlushReason.END_OF_REPAIR) if is_behind else request, output)
         return output
 
     def ledger(self) -> dict[str, dict[str, int]]:
-        """Return the outcome of every record, per pipeline.
+        """Return the outcome of every record, by the owner of each step.
 
         records = ticks + aggregated + duplicates + late + dead-lettered + filtered (which is left out while it is 0).
         It counts everything before ``covered``, which is smaller while a new pipeline catches up. ``skipped`` are
-        offsets that were deleted from the log before they were read; they are not among the records. For the counts of
-        repairs, see `WindowRepairs.counts`. ``holds_rows`` is 1 while a backlog holds early rows back. A join counts the events
-        that are in time as aggregated. ``unmatched`` are the filtered events that a lookup has left without a key.
+        offsets that were deleted from the log before they were read; they are not among the records.
         """
         ledger = {}
-        for branch in self.branches:
-            if (outcomes := self._outcomes(branch.head)) is not None:
-                name, counts = outcomes
-                ledger[name] = {
+        for branch in self._publishing_branches():
+            if (outcomes := branch.head.ledger()) is not None:
+                ledger[branch.step.owner] = {
                     "covered": branch.next_offset,
                     "records": branch.records,
-                    **counts,
-                    **_unmatched(branch.head),
+                    **outcomes,
                     "dead_lettered": branch.dead_lettered,
                     "skipped": self.skipped,
-                    **(self.repairs[name].counts if name in self.repairs else {}),
+                    **({} if branch.head.repairs is None else branch.head.repairs.counts),
                 }
         return ledger
 
+    def gauges(self) -> list[tuple[MetricSpec, str, float]]:
+        """Return the operators' metrics, each with the owner of its step and its value."""
+        return [
+            (metric, branch.step.owner, value)
+            for branch in self._publishing_branches()
+            for metric, value in branch.head.gauges().items()
+        ]
+
     def state_bytes(self) -> int:
         """Return the approximate size of a snapshot. Safe to call while records are processed."""
-        return sum(part.state_bytes() for part in (*self.aggregations.values(), self.join) if part is not None)
+        return sum(branch.head.state_bytes() for branch in self._publishing_branches())
 
     def snapshot_buffer(self) -> SnapshotBuffer:
         """Return memory for a snapshot. Safe to call while records are processed."""
@@ -394,52 +299,25 @@ class PartitionStage:
         self._refuse_moved_pipelines(components)
         return [name for branch in list(self.branches) for name in self._restore_branch(branch, components)]
 
-    def _live_windows(self) -> Iterator[tuple[Branch, WindowOperator]]:
-        """Yield the pipelines that publish rows and are not catching up."""
-        for branch in self.branches:
-            if (
-                isinstance(branch.head, WindowOperator)
-                and branch.repeats is None
-                and branch.next_offset == self.live_offset
-            ):
-                yield branch, branch.head
+    def _publishing_branches(self) -> list[Branch]:
+        return [branch for branch in self.branches if branch.repeats is None]
 
-    def _new_branch(self, head: Operator, followers: list[Follower], repeats: Branch | None = None) -> Branch:
-        return Branch(head, followers, self.rebuilds.first_offset(head.name), repeats=repeats)
+    def _new_branch(self, step: Step) -> Branch:
+        head = self._new_operator(step, None)
+        followers = [cast(Follower, self._new_operator(follower, head)) for follower in step.followers]
+        return Branch(step, head, followers, self.rebuilds.first_offset(head.name))
 
-    def _add_join(self, pipeline: PlannedPipeline) -> JoinOperator:
-        join = JoinOperator(
-            pipeline,
+    def _new_operator(self, step: Step, head: Operator | None) -> Operator:
+        context = OperatorContext(
+            plan=self.plan,
             partition=self.partition,
-            generation=self.rebuilds.deployment.generation(pipeline.name),
+            generation=self.rebuilds.deployment.generation(step.owner),
             upstream_partitions=self._upstream_partitions,
-        )
-        self.branches.append(self._new_branch(join, []))
-        self.repairs |= {pipeline.name: join.repairs} if join.repairs else {}
-        return join
-
-    def _outcomes(self, head: Operator) -> tuple[str, dict[str, int]] | None:
-        """Return the pipeline of an operator that has a line in the ledger, and its counts."""
-        if isinstance(head, JoinOperator):
-            return head.pipeline.name, head.counts
-        if (aggregation := self.aggregations.get(head.name)) is None:
-            return None
-        return head.name, {**aggregation.windows.counts, **_conditions(aggregation)}
-
-    def _new_repartition(self, kind: type[_Repartition], rekey: PlannedRekey, event_time: str) -> _Repartition:
-        generation = self.rebuilds.deployment.generation(reader_of(rekey))
-        return kind(rekey, event_time=event_time, partition=self.partition, generation=generation)
-
-    def _new_windows(self, kind: type[_Windows], pipeline: PlannedPipeline) -> _Windows:
-        return kind(
-            pipeline,
-            self.plan.forwards.get(pipeline.name, ()),
-            partition=self.partition,
-            generation=self.rebuilds.generation(pipeline.name),
-            upstream_partitions=self._upstream_partitions,
-            has_alerts=bool(self.plan.alerts.get(pipeline.name)),
+            deployment=self.rebuilds.deployment,
             lookups=self._lookups,
+            head=head,
         )
+        return build_operator(step, context)
 
     def validate(self, records: RecordColumns) -> tuple[StageBatch, list[RowError]]:
         """Return the valid ticks and events, and an error for each other record. Safe to call while records are processed."""
@@ -456,7 +334,7 @@ class PartitionStage:
                 continue
             batch = self.rebuilds.skip_old_events(branch.head.name, _from_offset(whole.batch, branch.next_offset))
             flow = Flow(records, batch, whole.log_end, whole.output)
-            for part in branch.head.parts(flow) if isinstance(branch.head, WindowOperator) else [flow]:
+            for part in branch.head.split(flow):
                 for operator in branch.operators:
                     operator.process(part)
             unseen = len(records) - int(np.searchsorted(records.offset, branch.next_offset))
@@ -496,10 +374,9 @@ class PartitionStage:
                 self._restore_operator(follower, stored)
             elif not follower.start_after(head["arrays"]) and branch.next_offset:
                 branch.followers.remove(follower)
-                windows = self._new_windows(RepeatingWindowOperator, self.aggregations[branch.head.name].pipeline)
-                windows.repeat(self._window_repairs.get(branch.head.name))
-                windows.name = f"{follower.name}:{branch.head.name}"
-                self.branches.append(self._new_branch(windows, [follower], branch))
+                repeating = branch.head.repeat(repetition_name(follower.name, branch.head.name))
+                first_offset = self.rebuilds.first_offset(repeating.name)
+                self.branches.append(Branch(branch.step, repeating, [follower], first_offset, repeats=branch))
                 missing += [follower.name] if self._restore_branch(self.branches[-1], components) else []
         return missing
 
@@ -516,26 +393,13 @@ class PartitionStage:
 
     def _refuse_moved_pipelines(self, components: Mapping[str, Any]) -> None:
         """Refuse a pipeline that has changed between reading this topic and reading copies: its rows have other offsets."""
-        repartitioned = [r.selection.name for r in (*self.plan.rekeys, *self.plan.joined_by) if r.selection is not None]
-        moved = [name for name in repartitioned if name in components]
-        moved += [p.name for p in self.plan.pipelines if f"rekey:{p.repartition_topic}" in components]
-        if moved:
-            raise CheckpointError(
-                f"{moved[0]} has changed since the last checkpoint of {self.plan.topic}[{self.partition}]: it is "
-                f"{'now' if moved[0] in repartitioned else 'no longer'} repartitioned, as `fluvial explain` shows",
-                hint=APPLY_HINT,
-            )
-
-
-def _conditions(aggregation: Aggregation) -> dict[str, int]:
-    """Return what an audit must know in addition to the counts. Zeros are left out, because older programs reject the names."""
-    conditions = {"identified_from": aggregation.identified_from, "holds_rows": int(aggregation.windows.holds_rows)}
-    return {name: value for name, value in conditions.items() if value}
-
-
-def _unmatched(head: Operator) -> dict[str, int]:
-    join = head.join if isinstance(head, WindowOperator) else None
-    return {"unmatched": join.unmatched} if join and join.unmatched else {}
+        for step in self.plan.steps:
+            if any(name in components for name in step.exclusive_names):
+                raise CheckpointError(
+                    f"{step.owner} has changed since the last checkpoint of {self.plan.topic}[{self.partition}]: it is "
+                    f"{'no longer' if step.name == step.owner else 'now'} repartitioned, as `fluvial explain` shows",
+                    hint=APPLY_HINT,
+                )
 
 
 def _from_offset(batch: StageBatch, offset: int) -> StageBatch:

@@ -24,6 +24,7 @@ from fluvial.columnar.records import RecordColumns
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.windows import Tumbling
 from fluvial.engine.accumulators import Accumulators
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.layout import CLOSE, ROW, STEP
 from fluvial.engine.snapshots import arrays_of, blocks_of
 from fluvial.engine.tape import Tape
@@ -168,9 +169,9 @@ def _process_samples(
             for _ in range(2)
         )
         encode_output(first.process(records), plan, writers, partitions)
-        if first.join is not None:
+        if plan.join is not None:
             _join_samples(first, records, writers)
-        encode_output(first.open_rows(), plan, writers, partitions)
+        encode_output(first.flush(Flush(FlushReason.END_OF_RUN)), plan, writers, partitions)
         snapshot = first.state(first.snapshot_buffer())
         for component in snapshot["components"].values():
             for part in component["arrays"].values():

@@ -1,66 +1,65 @@
-"""The worker: a Faust app whose agents process whole record batches and checkpoint their state in the background."""
+"""The worker: a Faust app that fetches record batches, processes them, publishes the output and acknowledges them.
+
+`Worker._agent`, `_handle` and `_finish` are that path. `assignment` restores partitions, and `tasks` has what the timers do.
+"""
 
 import asyncio
 import logging
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
 from faust.types import TP
 
-from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import RegistryUnavailableError
 from fluvial.columnar.records import Longs, RecordColumns
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
-from fluvial.errors import FluvialError, PublishError
-from fluvial.plan.plans import TopicPlan
-from fluvial.settings import KafkaSettings, WorkerSettings
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
+from fluvial.engine.flush import Flush, FlushReason
+from fluvial.errors import FluvialError
+from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.admission import Admission
+from fluvial.stream_apps.assignment import Assignment
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
 from fluvial.stream_apps.gap_hint import gap_hint
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.operators.alerts.corrections.service import AlertCorrector
 from fluvial.stream_apps.operators.join.pacing import PACING_SECONDS, JoinPacer
-from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
-from fluvial.stream_apps.placement import Partitioning
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
-from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
 from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder
 from fluvial.stream_apps.repair.service import RepairHost, RepairLog, RepairService
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.catch_up import CatchUpReader
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
+from fluvial.stream_apps.tasks.closing_ticks import SILENCE_SEARCHES, TickPublisher
 from fluvial.stream_apps.tasks.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
 from fluvial.stream_apps.tasks.lookup_marks import LookupMarker
 from fluvial.stream_apps.tasks.split_watch import FindSplitKeys, SplitWatch
-from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard, require_same_shape
+from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.transport.admin import RIGHTS_HINT, TopicShape
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
-from fluvial.transport.dead_letters import DeadLetterLimit
-from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, without_erased
+from fluvial.transport.erased import ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
-from fluvial.transport.publisher import LINGER_MS, Delivery, ProducerRecord, Publisher, traceparents
-from fluvial.transport.reading import LogReader
+from fluvial.transport.publisher import LINGER_MS, Delivery, Publisher, traceparents
 
 log = logging.getLogger(__name__)
 # `PartitionStage.process` or `PartitionStage.catch_up`.
-_Step = Callable[[RecordColumns, int], StageOutput]
+_Process = Callable[[RecordColumns, int], StageOutput]
 
-# Limits of the batches that are being processed or published, and of those that wait before that.
-UNFINISHED_BATCHES, UNFINISHED_BYTES, BUFFERED_BATCHES = 64, 8 << 20, 2
+# The batches that wait for their admission.
+BUFFERED_BATCHES = 2
 # librdkafka sends a request per partition. With many partitions, rows wait longer, so that requests are not tiny.
 LINGER_MS_PER_PARTITION, MAX_LINGER_MS = 3, 200
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
@@ -68,12 +67,11 @@ FETCH_BYTES = 2 << 20
 REGISTRY_RETRY_SECONDS = 5.0
 # Part of the time for a rebalance that checkpoints may take.
 HAND_OVER_SHARE = 0.8
-# How often overdue rows are looked for; in a backlog, later records replace most of them within moments.
-OVERDUE_SECONDS, BACKLOG_OVERDUE_SECONDS = 1.0, 60.0
+# How often dirty rows are flushed; in a backlog, later records replace most of them within moments.
+FLUSH_SECONDS = 1.0
+BACKLOG_FLUSH_SECONDS = 60.0
 # A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
 BEHIND_SECONDS = 1.0
-# Silent keys are looked for so many times within `worker.silence_seconds`. After a failure, the next ticks wait.
-SILENCE_SEARCHES, TICK_TIMEOUT_SECONDS, TICK_RETRY_SECONDS = 6, 10.0, 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,70 +87,66 @@ class _BatchOutput:
             self.span.end(error)
 
 
+@dataclass(frozen=True, slots=True)
+class WorkerServices:
+    """What a worker reads apart from its partitions.
+
+    Attributes:
+        repair_log: without it, late events stay pending.
+        alert_history: without it, requests to correct alerts stay pending.
+        guard: stops the worker if a topic is recreated or gets more partitions.
+        check_stores: see `Assignment`.
+        find_split_keys: is called if there are misplaced events.
+        erased: the records to ignore.
+    """
+
+    repair_log: RepairLog | None = None
+    alert_history: AlertHistory | None = None
+    guard: TopicGuard | None = None
+    check_stores: Callable[[], None] | None = None
+    find_split_keys: FindSplitKeys = list
+    erased: ErasedOffsets = field(default_factory=dict)
+
+
 class Worker:
     """The stream processors of one worker process; `app` is its Faust app."""
 
     def __init__(
         self,
         kafka: KafkaSettings,
-        settings: WorkerSettings,
-        plans: Mapping[str, TopicPlan],
-        decoders: Mapping[str, Decoder],
+        factory: StageFactory,
         writers: TopicEncoders,
-        partitions: Mapping[str, int],
+        services: WorkerServices,
         from_available: AcceptedGaps | None = None,
         *,
         traces: Tracer = NO_TRACING,
-        erased: ErasedOffsets = NOTHING_ERASED,
         clients: Clients = DEFAULT_CLIENTS,
-        key_fields: Mapping[str, str] | None = None,
-        find_split_keys: FindSplitKeys = list,
-        alert_history: AlertHistory | None = None,
-        guard: TopicGuard | None = None,
-        check_stores: Callable[[], None] | None = None,
-        repair_log: RepairLog | None = None,
-        deployment: DeploymentRecord | None = None,
-        erased_for_rebuilds: ErasedOffsets = NOTHING_ERASED,
-        lookups: Lookups = NO_LOOKUPS,
     ) -> None:
-        """Create a worker; it does not connect before the app starts.
-
-        ``plans`` and ``decoders`` are by topic, ``partitions`` the partition counts of the source, rekeyed and
-        checkpoint topics, ``from_available`` the gaps in the log that are accepted, ``erased`` records to ignore.
-        Misplaced events are counted in the topics that have ``key_fields``; if there are any, ``find_split_keys`` is called.
-        Without ``alert_history``, requests to correct alerts stay pending; without ``repair_log``, late events do.
-        The rebuilds of the ``deployment`` also ignore ``erased_for_rebuilds``.
-        ``check_stores`` is called in a thread before a partition starts without a checkpoint, and raises if it must not.
-        """
+        """Create a worker; it does not connect before the app starts. ``from_available`` are accepted gaps in the log."""
+        settings = factory.settings
+        plans = factory.plans
+        partitions = factory.partitions
         self._kafka = kafka
-        self._guard = guard
-        self._lookups = lookups
-        self._check_stores = check_stores
+        self._guard = services.guard
         self._settings = settings
-        self._plans = plans
-        self._decoders = decoders
         self._writers = writers
         self._traces = traces
-        self._erased = erased
-        self.deployment = deployment or DeploymentRecord(settings.generation)
-        self._erased_for_rebuilds = erased_for_rebuilds
+        self._erased = services.erased
+        self.deployment = factory.deployment
         self._partitions = partitions
         self._clients = clients
-        self._key_fields = key_fields or {}
         checkpoints = kafka.topic(checkpoint_topic(settings.group))
-        self._store = CheckpointStore(
+        store = CheckpointStore(
             kafka, checkpoints, partitions[checkpoints], clients.read_checkpoints, clients.rng, clients.cpu_clock
         )
         self._states: dict[TP, PartitionState] = {}
         self._publisher: Publisher | None = None
         self._checkpoint_publisher: Publisher | None = None
-        self._ticks_not_before = self._behind_until = 0.0
-        #: False in a bounded run: it publishes no overdue rows and no ticks, so that its output follows from the log alone.
+        self._behind_until = 0.0
+        #: False in a bounded run: it has no timed flushes and no ticks, so that its output follows from the log alone.
         self.is_live = True
         self.assigned = asyncio.Event()
         self._pool = ThreadPoolExecutor(2, "fluvial-stage")
-        self._unfinished_bytes = 0
-        self._admission, self._batch_finished = asyncio.Lock(), asyncio.Event()
         self.app: BatchApp = clients.app(
             settings.group,
             kafka,
@@ -176,14 +170,14 @@ class Worker:
             fail_stop=self.app.fail_stop,
             clock=clients.clock,
         )
-        self._repairs = None if repair_log is None else RepairService(host, repair_log)
+        self._repairs = None if services.repair_log is None else RepairService(host, services.repair_log)
         self._is_repairing = False
-        self.split_watch = SplitWatch(self._has_misplaced_events, find_split_keys)
+        self.split_watch = SplitWatch(self._has_misplaced_events, services.find_split_keys)
         self.metrics = WorkerMetrics(split_keys=self.split_watch.collect)
         self.group_metrics = GroupMetrics(self.app)
         self._checkpoints = CheckpointWriter(
             app=self.app,
-            store=self._store,
+            store=store,
             generation=settings.generation,
             states=self._states.values,
             partitions=partitions,
@@ -193,29 +187,206 @@ class Worker:
         )
         for topic in plans:
             self.app.agent(self.app.batch_topic(topic), name=f"fluvial.{topic}")(self._agent)
-        self.app.timer(settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
-        self.app.timer(OVERDUE_SECONDS, name="fluvial.overdue-rows")(self._publish_all_overdue_rows)
-        if settings.silence_seconds and any(
-            is_closed_by_ticks(plan, p) for plan in plans.values() for p in plan.pipelines
-        ):
-            seconds = settings.silence_seconds / SILENCE_SEARCHES
-            self.app.timer(seconds, name="fluvial.silent-keys")(self._close_silent_keys)
-        if any(plan.join for plan in plans.values()):
-            self.app.timer(PACING_SECONDS, name="fluvial.joins")(self._pace_joins)
-        # A failure only postpones new versions, so it must not stop the publisher of the results.
-        self.lookup_marker = LookupMarker(lookups, lambda: self.stages.values(), self._ensure_checkpoint_publisher)
-        if lookups.tables:
-            self.app.timer(LOOKUP_SECONDS, name="fluvial.lookups")(self._mark_new_versions)
-        if guard is not None:
-            self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, guard.check))
-        if self._key_fields:
-            self.app.timer(settings.checkpoint_seconds, name="fluvial.split-keys")(self.split_watch.check_if_due)
+        self._admission = Admission(self.metrics)
+        self._assignment = Assignment(
+            self._states, self.app, kafka, factory, self._checkpoints, self.metrics, services.check_stores
+        )
+        # Failures of ticks, marks and corrections only postpone these, so they must not stop the publisher of the results.
+        side_publisher = self._ensure_checkpoint_publisher
+        self._ticks = TickPublisher(int(settings.silence_seconds * 1000), side_publisher, clients.clock)
+        self.lookup_marker = LookupMarker(factory.lookups, lambda: self.stages.values(), side_publisher)
+        self._start_timers(factory)
         self._alert_corrector: AlertCorrector | None = None
-        if alert_history is not None and any(plan.alerts for plan in plans.values()):
-            # A failure only postpones the correction, so it must not stop the publisher of the results.
+        if services.alert_history is not None and any(plan.alerts for plan in plans.values()):
             self._alert_corrector = AlertCorrector(
-                self.app, alert_history, self._states.values, self._ensure_checkpoint_publisher
+                self.app, services.alert_history, self._states.values, side_publisher
             )
+
+    # --- the path of a batch
+
+    async def _agent(self, stream: Any) -> None:
+        """Fetch: take each batch of a topic, and start its handling. Partitions run concurrently."""
+        async for batch in stream:
+            batch.hold()
+            state = self._states.get(TP(batch.topic, batch.partition))
+            if state is None:  # revoked meanwhile: its new owner reads it again
+                continue
+            await self._admission.admit(batch)
+            if state.can_join(batch, FETCH_BYTES):
+                # One by one, small batches would take longer than the worker has, and it would stay behind.
+                state.waiting.append(batch)
+                self.metrics.unfinished -= 1
+            else:
+                state.waiting = [batch]
+                self._start(state, state.waiting, state.stage.process)
+
+    async def _handle(self, state: PartitionState, batches: list[FetchedBatch], process: _Process) -> None:
+        """Process admitted batches as one, and publish their output."""
+        try:
+            async with state.lock:  # waiting tasks get it in the order of their batches
+                if state.waiting is batches:
+                    state.waiting = []
+                batch = join_batches(batches)
+                if state.broken or self.app.failure is not None:
+                    self._admission.release(batch)
+                    return
+                output = await self._process_batch(state.stage, batch, process)
+                if output.has_final_rows and self._guard is not None and not self._guard.covers(batch):
+                    await self._guard.confirm(batch)
+                failpoints.hit("worker.between-fold-and-publish")
+                deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
+                start_task(self._finish(batch, output, deliveries), state.unfinished)
+                self._wake_corrections(state.stage)
+        except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
+            await self._give_up(state, join_batches(batches), e)
+
+    async def _finish(self, batch: FetchedBatch, output: _BatchOutput, deliveries: list[Delivery]) -> None:
+        """Acknowledge a batch once Kafka has all of its output. Meanwhile, the next batches are processed."""
+        since = time.perf_counter()
+        try:
+            await wait_for_deliveries(deliveries)
+            failpoints.hit("worker.between-publish-and-ack")
+            batch.ack()
+            self.metrics.publish_seconds.observe(time.perf_counter() - since)
+            output.done()
+        except Exception as e:  # noqa: BLE001 — after any error: a checkpoint must not cover unpublished output
+            output.done(e)
+            await self.app.fail_stop(e)
+        finally:
+            self._admission.release(batch)
+
+    async def _give_up(self, state: PartitionState, batch: FetchedBatch, error: BaseException) -> None:
+        """Drop a partition whose state may be ahead of its published output."""
+        state.broken = True
+        if self._states.get(TP(batch.topic, batch.partition)) is state:
+            del self._states[TP(batch.topic, batch.partition)]
+        self._admission.release(batch)
+        if not isinstance(error, Exception):
+            raise error
+        if not isinstance(error, RegistryUnavailableError):  # otherwise the next owner of the partition retries
+            await self.app.fail_stop(error)
+
+    async def _catch_up_batch(self, batch: FetchedBatch) -> None:
+        """Process a batch with the pipelines that are behind. It takes turns with live batches for the partition's lock."""
+        if state := self._states.get(TP(batch.topic, batch.partition)):
+            await self._admission.admit(batch)
+            # Not awaited directly: cancelling it would leave the state ahead of the published output.
+            await asyncio.wait([self._start(state, [batch], state.stage.catch_up)])
+
+    def _start(self, state: PartitionState, batches: list[FetchedBatch], process: _Process) -> asyncio.Task[None]:
+        return start_task(self._handle(state, batches, process), state.working)
+
+    async def _process_batch(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
+        while True:
+            try:
+                output: _BatchOutput = await self._in_thread(self._run_stage, stage, batch, process)
+                return output
+            except RegistryUnavailableError as e:  # raised before the state changes
+                if not self.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
+                    raise
+                log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
+                with self.app.expected_wait("the schema registry is unavailable"):
+                    await asyncio.sleep(REGISTRY_RETRY_SECONDS)
+
+    def _run_stage(self, stage: PartitionStage, batch: FetchedBatch, process: _Process) -> _BatchOutput:
+        if batch.next_offset <= stage.next_offset:
+            return _BatchOutput([])
+        since = time.perf_counter()
+        records = without_erased(batch.columns(), self._erased)
+        span = self._start_span(batch, records) if self._traces.on else None
+        try:
+            out = process(records, batch.log_end)
+            output = self._encode(stage, out)
+        except BaseException as e:
+            _BatchOutput([], span).done(e)
+            raise
+        if len(records):
+            self.metrics.batch(stage, out, time.perf_counter() - since)
+            if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
+                self._behind_until = self._clients.clock() + 2 * BEHIND_SECONDS
+            if batch.next_offset >= stage.live_offset:
+                self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
+        return _BatchOutput(output, span, _has_final_rows(out))
+
+    def _encode(self, stage: PartitionStage, output: StageOutput) -> list[EncodedColumns | EncodedRecords]:
+        return encode_output(output, stage.plan, self._writers, self._partitions)
+
+    def _start_span(self, batch: FetchedBatch, records: RecordColumns) -> TraceSpan | None:
+        return self._traces.processing(
+            self._settings.group,
+            batch.topic,
+            batch.partition,
+            len(records),
+            batch.first_offset,
+            traceparents(records),
+        )
+
+    async def _publish_and_wait(self, output: list[EncodedColumns | EncodedRecords]) -> None:
+        await wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
+
+    # --- timers
+
+    def _start_timers(self, factory: StageFactory) -> None:
+        settings = factory.settings
+        plans = factory.plans.values()
+        self.app.timer(settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
+        self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self._visit_partitions, self._flush_if_due))
+        if settings.silence_seconds and any(is_closed_by_ticks(plan, p) for plan in plans for p in plan.pipelines):
+            close_silent_keys = partial(self._visit_partitions, self._ticks.close_silent_keys)
+            self.app.timer(settings.silence_seconds / SILENCE_SEARCHES, name="fluvial.silent-keys")(close_silent_keys)
+        if any(plan.join for plan in plans):
+            self.app.timer(PACING_SECONDS, name="fluvial.joins")(self._pace_joins)
+        if factory.lookups.tables:
+            self.app.timer(LOOKUP_SECONDS, name="fluvial.lookups")(self._mark_new_versions)
+        if self._guard is not None:
+            self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, self._guard.check))
+        if factory.key_fields:
+            self.app.timer(settings.checkpoint_seconds, name="fluvial.split-keys")(self.split_watch.check_if_due)
+
+    @property
+    def _is_following(self) -> bool:
+        """Whether the worker reads live records, and is neither rebalancing nor stopping."""
+        return self.is_live and bool(self.app.flow_control.is_active())
+
+    async def _visit_partitions(self, visit: Callable[[PartitionState], Awaitable[None]]) -> None:
+        for state in list(self._states.values()):
+            if self._is_following:
+                # In a task of its own: cancelling a timer must not release the lock while a thread uses the stage.
+                await asyncio.wait([start_task(self._stop_on_error(partial(visit, state)), state.working)])
+
+    async def _flush_if_due(self, state: PartitionState) -> None:
+        stage = state.stage
+        if stage.is_backlog and self._clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
+            return
+        async with state.lock:
+            if state.broken or self.app.failure is not None:
+                return
+            now = state.flushed_at = self._clients.clock()
+            output = await self._in_thread(lambda: self._encode(stage, stage.flush(Flush(FlushReason.TIMER, now))))
+            if deliveries := await publish_output(output, await self._ensure_publisher()):
+                start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
+            self._wake_corrections(stage)
+
+    def _wake_corrections(self, stage: PartitionStage) -> None:
+        for service in (self._repairs, self._alert_corrector):
+            if service is not None:
+                service.wake_for(stage)
+
+    async def _pace_joins(self) -> None:
+        if self.app.flow_control.is_active():
+            self._pacer.pace(self.stages, self.app.consumer)
+
+    async def _mark_new_versions(self) -> None:
+        if self._is_following:
+            await self.lookup_marker.try_marking()
+
+    async def _stop_on_error(self, work: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await work()
+        except Exception as e:  # noqa: BLE001 — after any error, rows would be missing or wrong
+            await self.app.fail_stop(e)
+
+    # --- bounded runs and status
 
     @property
     def stages(self) -> dict[TP, PartitionStage]:
@@ -251,241 +422,26 @@ class Worker:
         """Publish ticks for the windows that rollups lack at the end of a bounded run (R50); return whether Kafka has got any."""
         has_published = False
         for state in list(self._states.values()) if self._settings.silence_seconds else ():
-            has_published |= await self._publish_ticks(state, state.stage.last_ticks)
+            has_published |= await self._ticks.publish(state, state.silent_keys.last_ticks)
         return has_published
 
     async def publish_open_rows(self) -> None:
         """Publish an early row of every open window, at the end of a bounded run."""
         for state in list(self._states.values()):
             async with state.lock:
-                rows = await self._in_thread(state.stage.open_rows)
+                rows = await self._in_thread(state.stage.flush, Flush(FlushReason.END_OF_RUN))
                 await self._publish_and_wait(await self._in_thread(self._encode, state.stage, rows))
 
     async def checkpoint(self) -> None:
         """Write a checkpoint of every partition that has advanced."""
         await self._checkpoints.write_each(self._states.values())
 
-    async def _agent(self, stream: Any) -> None:
-        async for batch in stream:
-            batch.hold()
-            state = self._states.get(TP(batch.topic, batch.partition))
-            if state is None:  # revoked meanwhile: its new owner reads it again
-                continue
-            await self._admit(batch)
-            if state.can_join(batch, FETCH_BYTES):
-                # One by one, small batches would take longer than the worker has, and it would stay behind.
-                state.waiting.append(batch)
-                self.metrics.unfinished -= 1
-            else:
-                state.waiting = [batch]
-                self._start(state, state.waiting, state.stage.process)
-
-    async def _catch_up_batch(self, batch: FetchedBatch) -> None:
-        """Process a batch with the pipelines that are behind. It takes turns with live batches for the partition's lock."""
-        if state := self._states.get(TP(batch.topic, batch.partition)):
-            await self._admit(batch)
-            # Not awaited directly: cancelling it would leave the state ahead of the published output.
-            await asyncio.wait([self._start(state, [batch], state.stage.catch_up)])
-
-    def _start(self, state: PartitionState, batches: list[FetchedBatch], step: _Step) -> asyncio.Task[None]:
-        return start_task(self._handle(state, batches, step), state.working)
-
-    async def _handle(self, state: PartitionState, batches: list[FetchedBatch], step: _Step) -> None:
-        """Process admitted batches as one; partitions run concurrently, the batches of each in order."""
-        try:
-            async with state.lock:  # waiting tasks get it in the order of their batches
-                if state.waiting is batches:
-                    state.waiting = []
-                batch = join_batches(batches)
-                if state.broken or self.app.failure is not None:
-                    self._release(batch)
-                    return
-                output = await self._process_batch(state.stage, batch, step)
-                if output.has_final_rows and self._guard is not None and not self._guard.covers(batch):
-                    await self._guard.confirm(batch)
-                failpoints.hit("worker.between-fold-and-publish")
-                deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
-                start_task(self._finish(batch, output, deliveries), state.unfinished)
-                self._wake_corrections(state.stage)
-        except BaseException as e:
-            batch, state.broken = join_batches(batches), True
-            if self._states.get(TP(batch.topic, batch.partition)) is state:
-                del self._states[TP(batch.topic, batch.partition)]
-            self._release(batch)
-            if not isinstance(e, Exception):
-                raise
-            if not isinstance(e, RegistryUnavailableError):  # otherwise the next owner of the partition retries
-                await self.app.fail_stop(e)
-
-    async def _process_batch(self, stage: PartitionStage, batch: FetchedBatch, step: _Step) -> _BatchOutput:
-        while True:
-            try:
-                output: _BatchOutput = await self._in_thread(self._run_stage, stage, batch, step)
-                return output
-            except RegistryUnavailableError as e:  # raised before the state changes
-                if not self.app.flow_control.is_active():  # a rebalance or a stop waits for this batch
-                    raise
-                log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
-                with self.app.expected_wait("the schema registry is unavailable"):
-                    await asyncio.sleep(REGISTRY_RETRY_SECONDS)
-
-    def _run_stage(self, stage: PartitionStage, batch: FetchedBatch, step: _Step) -> _BatchOutput:
-        if batch.next_offset <= stage.next_offset:
-            return _BatchOutput([])
-        since = time.perf_counter()
-        records = without_erased(batch.columns(), self._erased)
-        span = self._start_span(batch, records) if self._traces.on else None
-        try:
-            out = step(records, batch.log_end)
-            output = self._encode(stage, out)
-        except BaseException as e:
-            _BatchOutput([], span).done(e)
-            raise
-        if len(records):
-            self.metrics.batch(stage, out, time.perf_counter() - since)
-            if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
-                self._behind_until = self._clients.clock() + 2 * BEHIND_SECONDS
-            if batch.next_offset >= stage.live_offset:
-                self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
-        return _BatchOutput(output, span, _has_final_rows(out))
-
-    def _encode(self, stage: PartitionStage, output: StageOutput) -> list[EncodedColumns | EncodedRecords]:
-        return encode_output(stage.rebuilds.withhold_incomplete(output), stage.plan, self._writers, self._partitions)
-
-    def _start_span(self, batch: FetchedBatch, records: RecordColumns) -> TraceSpan | None:
-        return self._traces.processing(
-            self._settings.group,
-            batch.topic,
-            batch.partition,
-            len(records),
-            batch.first_offset,
-            traceparents(records),
-        )
-
-    async def _publish_and_wait(self, output: list[EncodedColumns | EncodedRecords]) -> None:
-        await wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
-
-    @property
-    def _is_following(self) -> bool:
-        """Whether the worker reads live records, and is neither rebalancing nor stopping."""
-        return self.is_live and bool(self.app.flow_control.is_active())
-
-    async def _publish_all_overdue_rows(self) -> None:
-        for state in list(self._states.values()):
-            is_due = self._clients.clock() >= state.searched_at + BACKLOG_OVERDUE_SECONDS
-            if (is_due or not state.stage.is_backlog) and self._is_following:
-                # In a task of its own: cancelling this timer must not release the lock while a thread uses the stage.
-                publishing = self._stop_on_error(partial(self._publish_overdue_rows, state))
-                await asyncio.wait([start_task(publishing, state.working)])
-
-    async def _publish_overdue_rows(self, state: PartitionState) -> None:
-        stage = state.stage
-        async with state.lock:
-            if state.broken or self.app.failure is not None:
-                return
-            now = state.searched_at = self._clients.clock()
-            output = await self._in_thread(lambda: self._encode(stage, stage.overdue_rows(now)))
-            if deliveries := await publish_output(output, await self._ensure_publisher()):
-                start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
-            self._wake_corrections(stage)
-
-    def _wake_corrections(self, stage: PartitionStage) -> None:
-        for service in (self._repairs, self._alert_corrector):
-            if service is not None:
-                service.wake_for(stage)
-
-    async def _pace_joins(self) -> None:
-        if self.app.flow_control.is_active():
-            self._pacer.pace(self.stages, self.app.consumer)
-
-    async def _mark_new_versions(self) -> None:
-        if self._is_following:
-            await self.lookup_marker.try_marking()
-
-    async def _close_silent_keys(self) -> None:
-        for state in list(self._states.values()):
-            if self._is_following and not state.stage.is_backlog and self._clients.clock() >= self._ticks_not_before:
-                closing = self._stop_on_error(partial(self._publish_closing_ticks, state))
-                await asyncio.wait([start_task(closing, state.working)])
-
-    async def _publish_closing_ticks(self, state: PartitionState) -> None:
-        stage = state.stage
-        silence_ms = int(self._settings.silence_seconds * 1000)
-        await self._publish_ticks(state, lambda: stage.closing_ticks(silence_ms) + stage.overtaken_ticks())
-
-    async def _publish_ticks(self, state: PartitionState, find_ticks: Callable[[], list[ProducerRecord]]) -> bool:
-        """Return whether there were ticks, and Kafka has acknowledged them."""
-        async with state.lock:
-            ticks = [] if state.broken else await self._in_thread(find_ticks)
-        if not ticks:
-            return False
-        try:
-            # Not with the results: without ticks, windows only close later.
-            publisher = await self._ensure_checkpoint_publisher()
-            async with asyncio.timeout(TICK_TIMEOUT_SECONDS):
-                await (await publisher.publish_records(state.stage.plan.topic, ticks))
-        except (PublishError, TimeoutError) as e:
-            self._ticks_not_before = self._clients.clock() + TICK_RETRY_SECONDS
-            reason = e.message if isinstance(e, PublishError) else "no answer"
-            log.warning("windows of silent keys stay open, since their ticks failed: %s; %s", reason, RIGHTS_HINT)
-            return False
-        return True
-
-    async def _stop_on_error(self, work: Callable[[], Awaitable[None]]) -> None:
-        try:
-            await work()
-        except Exception as e:  # noqa: BLE001 — after any error, rows would be missing or wrong
-            await self.app.fail_stop(e)
-
-    async def _finish(self, batch: FetchedBatch, output: _BatchOutput, deliveries: list[Delivery]) -> None:
-        since = time.perf_counter()
-        try:
-            await wait_for_deliveries(deliveries)
-            failpoints.hit("worker.between-publish-and-ack")
-            batch.ack()
-            self.metrics.publish_seconds.observe(time.perf_counter() - since)
-            output.done()
-        except Exception as e:  # noqa: BLE001 — after any error: a checkpoint must not cover unpublished output
-            output.done(e)
-            await self.app.fail_stop(e)
-        finally:
-            self._release(batch)
-
-    async def _admit(self, batch: FetchedBatch) -> None:
-        """Wait until the limits of unfinished batches allow another one; topics take turns."""
-        async with self._admission:
-            while self.metrics.unfinished >= UNFINISHED_BATCHES or self._unfinished_bytes >= UNFINISHED_BYTES:
-                self._batch_finished.clear()
-                await self._batch_finished.wait()
-            self._unfinished_bytes += batch.size_bytes
-            self.metrics.unfinished += 1
-
-    def _release(self, batch: FetchedBatch) -> None:
-        self._batch_finished.set()
-        self._unfinished_bytes -= batch.size_bytes
-        self.metrics.unfinished -= 1
+    # --- rebalances
 
     async def _positions(self, tps: frozenset[TP]) -> Mapping[TP, StartPosition]:
-        for tp in [tp for tp, h in self._states.items() if tp not in tps or h.topic_id != self._topic_id(tp)]:
-            del self._states[tp]
-            self.metrics.revoked(tp)
         await self._ensure_publisher()
         await self._ensure_checkpoint_publisher()
-        for tp in self._states:
-            self._store.renew(self._checkpoints.id_of(tp))
-        new = [tp for tp in tps if tp not in self._states and tp.topic in self._plans]
-        groups = self._store.load_in_groups([self._checkpoints.id_of(tp) for tp in new])
-        lacks_checkpoints = False
-        while group := await asyncio.to_thread(next, groups, None):
-            lacks_checkpoints |= any(snapshot is None for snapshot in group.values())
-            for place in list(group):
-                await self._restore(TP(place.topic, place.partition), group.pop(place))
-        if lacks_checkpoints and self._check_stores is not None:
-            await asyncio.to_thread(self._check_stores)
-        await self._start_identities()
-        for topic in sorted({tp.topic for tp in new}):
-            starts = {tp.partition: self._states[tp].stage.live_offset for tp in new if tp.topic == topic}
-            log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
+        await self._assignment.update(tps)
         await self._catch_up.start(self.stages)
         if self._repairs is not None and not self._is_repairing:
             self._is_repairing = True
@@ -497,45 +453,6 @@ class Worker:
         return {
             tp: StartPosition(self._states[tp].stage.live_offset, at) for tp, at in needed.items() if at is not None
         }
-
-    async def _restore(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
-        stage = self._new_stage(tp)
-        if snapshot is not None:
-            self._check_identity(tp, snapshot)
-        if stage.rebuilds.lacks_seed(snapshot):
-            seed_id = StateId(seed_name(tp.topic), tp.partition, self._settings.generation)
-            seeds = await asyncio.to_thread(self._store.load, [seed_id])
-            snapshot = stage.rebuilds.with_seed(snapshot, seeds.get(seed_id))
-        if snapshot is not None:
-            for name in await self._in_thread(stage.restore, snapshot):
-                log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
-        is_stored = snapshot is None or snapshot.get("revision", 0) == self.deployment.revision
-        checkpointed = stage.next_offset if is_stored else -1
-        self._states[tp] = PartitionState(
-            stage, self._topic_id(tp), checkpointed=checkpointed, searched_at=self._clients.clock()
-        )
-        self.metrics.assigned(stage)
-
-    async def _start_identities(self) -> None:
-        """Let pipelines that have got an identity use it after all records whose rows earlier workers may have written."""
-        waiting = {tp: state for tp, state in self._states.items() if state.stage.awaits_identity}
-        if not waiting:
-            return
-        async with LogReader(self._kafka, {tp.topic for tp in waiting}) as reader:
-            bounds = await reader.bounds(waiting)
-        for tp, state in waiting.items():
-            state.stage.identify_from(bounds[tp][1])
-            # The partition's next owner must not choose another offset.
-            state.checkpointed = -1
-            await self._checkpoints.write(state)
-
-    def _check_identity(self, tp: TP, snapshot: Mapping[str, Any]) -> None:
-        now = TopicShape(self._topic_id(tp), self._partitions[tp.topic])
-        before = TopicShape(snapshot.get("topic_id", ""), snapshot.get("partitions", now.partitions))
-        require_same_shape(tp.topic, before, now, since=f"the checkpoint of its partition {tp.partition}")
-
-    def _topic_id(self, tp: TP) -> str:
-        return self.app.topic_ids.get(tp.topic, "")
 
     async def _on_skipped(self, gap: Gap) -> None:
         state = self._states[TP(gap.topic, gap.partition)]
@@ -569,22 +486,6 @@ class Worker:
 
     def _has_misplaced_events(self) -> bool:
         return any(state.stage.placement.misplaced for state in self._states.values())
-
-    def _new_stage(self, tp: TP) -> PartitionStage:
-        key_field = self._key_fields.get(tp.topic)
-        s, plan = self._settings, self._plans[tp.topic]
-        return PartitionStage(
-            plan,
-            tp.partition,
-            self._decoders[tp.topic],
-            limit=DeadLetterLimit(ratio=s.dead_letter_ratio, run=s.dead_letter_run),
-            max_ahead_ms=int(s.max_ahead_seconds * 1000),
-            generation=s.generation,
-            upstream_partitions=plan.upstream_partitions(self._partitions),
-            partitioning=Partitioning(key_field, self._partitions[tp.topic]) if key_field else None,
-            rebuilds=StageRebuilds(plan, tp.partition, self.deployment, self._erased_for_rebuilds),
-            lookups=self._lookups,
-        )
 
     async def _ensure_publisher(self) -> Publisher:
         if self._publisher is None:

@@ -34,9 +34,8 @@ class _PartitionStatus:
     ledger: dict[str, dict[str, int]]
     newest_ms: int | None
     skipped: int
-    open_windows: dict[str, int]
+    gauges: list[tuple[metrics.MetricSpec, str, float]]
     pending_corrections: int
-    join_events: dict[str, int]
     uncovered_since: float | None = None
 
 
@@ -158,8 +157,10 @@ class WorkerMetrics:
         skipped: dict[tuple[str, ...], float] = {}
         ages: dict[tuple[str, ...], float] = {}
         off: dict[tuple[str, ...], float] = {}
-        windows: dict[tuple[str, ...], float] = {}
-        join_events: dict[tuple[str, ...], float] = {}
+        gauges: dict[metrics.MetricSpec, dict[tuple[str, ...], float]] = {
+            metrics.OPEN_WINDOWS: {},
+            metrics.JOIN_EVENTS: {},
+        }
         unrepaired: dict[tuple[str, ...], float] = {}
         marks: dict[tuple[str, ...], float] = {}
         for tp, s in seen.items():
@@ -175,18 +176,16 @@ class WorkerMetrics:
                 # Two partitions' differences must not cancel each other.
                 off[tp.topic, pipeline] = off.get((tp.topic, pipeline), 0) + abs(apart)
                 unrepaired[(pipeline,)] = unrepaired.get((pipeline,), 0) + counted.get("repair_pending", 0)
-            for pipeline, n in s.open_windows.items():
-                windows[(pipeline,)] = windows.get((pipeline,), 0) + n
-            for pipeline, n in s.join_events.items():
-                join_events[(pipeline,)] = join_events.get((pipeline,), 0) + n
+            for metric, owner, value in s.gauges:
+                totals = gauges.setdefault(metric, {})
+                totals[(owner,)] = totals.get((owner,), 0) + value
         yield MetricFamily(metrics.WATERMARK, marks)
         yield MetricFamily(metrics.EVENT_TIME_LAG, lags)
         yield MetricFamily(metrics.SKIPPED, skipped)
         yield MetricFamily(metrics.CHECKPOINT_AGE, ages)
         yield MetricFamily(metrics.LEDGER_DIFFERENCE, off)
         yield from self.split_keys()
-        yield MetricFamily(metrics.OPEN_WINDOWS, windows)
-        yield MetricFamily(metrics.JOIN_EVENTS, join_events)
+        yield from (MetricFamily(metric, totals) for metric, totals in gauges.items())
         yield MetricFamily(metrics.REPAIR_PENDING, unrepaired)
         yield MetricFamily(metrics.ALERT_CORRECTIONS, {(): sum(s.pending_corrections for s in seen.values())})
         yield MetricFamily(metrics.WORKER_UNFINISHED, {(): self.unfinished})
@@ -201,8 +200,4 @@ def _place(stage: PartitionStage) -> TP:
 
 
 def _partition_status(stage: PartitionStage) -> _PartitionStatus:
-    windows = {name: aggregation.windows.open_windows for name, aggregation in stage.aggregations.items()}
-    join_events = {stage.join.pipeline.name: stage.join.waiting_events} if stage.join else {}
-    return _PartitionStatus(
-        stage.ledger(), stage.newest_ms, stage.skipped, windows, pending_corrections(stage), join_events
-    )
+    return _PartitionStatus(stage.ledger(), stage.newest_ms, stage.skipped, stage.gauges(), pending_corrections(stage))

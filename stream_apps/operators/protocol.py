@@ -1,18 +1,44 @@
-"""The interface of a stage's operators, and what flows through them."""
+"""The interface of a stage's operators, and what flows through them.
 
-from collections.abc import Mapping
+A stage calls the methods of each operator in this order::
+
+    from_step    once, when the worker is assigned the partition
+    restore      at most once, if the checkpoint has a state with the operator's name
+    process      for each batch, in the order of offsets            ┐
+    flush        between batches                                    ├ any number of times
+    state        between batches, for a checkpoint                  ┘
+
+Calls come from the worker's threads, never from its event loop, and never two at a time. They may use the processor for as long
+as a batch needs, but must not wait for a server: a rebalance waits for them. An exception stops the worker, and the partition
+continues from its checkpoint. There is no call at the end, because a process can be killed at any time.
+
+**State and output must be a function of the log up to an offset.** Clocks and the boundaries of batches may decide *when* a row
+is published, but never what a row with a given version contains. That is why output may be repeated after a crash, and why two
+workers may briefly run the same partition.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Self
 
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns, Spans
+from fluvial.diagnostics.metrics import MetricSpec
+from fluvial.engine.flush import Flush
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregated, StageBatch
 from fluvial.plan.fingerprints import Fingerprint
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.validation import Rejection
 from fluvial.transport.dead_letters import DeadLetter
+from fluvial.transport.deployment import DeploymentRecord
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.operators.lookup.enrichment import Lookups
+    from fluvial.stream_apps.repair.protocol import Repairs
 
 Arrays = Mapping[str, NDArray[Any]]
 
@@ -37,6 +63,15 @@ class Copies:
 
 
 @dataclass(frozen=True, slots=True)
+class TopicColumns:
+    """Records for one of the `Step.output_topics`: their record keys, and a column for each field of its schema."""
+
+    topic: str
+    keys: Spans
+    columns: Mapping[str, Column]
+
+
+@dataclass(frozen=True, slots=True)
 class StageOutput:
     """The output of a batch. Publish all of it before acknowledging the batch or writing a checkpoint that covers it."""
 
@@ -48,6 +83,8 @@ class StageOutput:
     records: int = 0
     # Rows to delete, as `encoding.encode_deletions` takes them.
     deleted: list[tuple[PlannedPipeline, dict[str, Column]]] = field(default_factory=list)
+    # Records that need no special encoding.
+    plain: list[TopicColumns] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -76,33 +113,117 @@ class Flow:
         return self.records.next_offset < self.log_end
 
 
-class Operator(Protocol):
-    """A step with a state, which checkpoints store under its name. It must be a function of the log up to an offset."""
+@dataclass(frozen=True, slots=True)
+class OperatorContext:
+    """Where an operator runs.
 
-    @property
-    def name(self) -> str: ...
+    Attributes:
+        plan: that of the topic.
+        partition: the partition of the topic.
+        generation: that of the step's owner; with the offset, it is the version of a row.
+        upstream_partitions: how many partitions write to the topic, if workers do; otherwise 0.
+        deployment: the recorded rebuilds.
+        lookups: the lookup tables that the worker has loaded.
+        head: for a follower, the operator whose rows it reads.
+    """
 
-    @property
-    def fingerprint(self) -> Fingerprint: ...
+    plan: TopicPlan
+    partition: int
+    generation: int
+    upstream_partitions: int
+    deployment: DeploymentRecord
+    lookups: "Lookups"
+    head: "Operator | None" = None
 
+
+class Operator(ABC):
+    """Executes one step of the plan in one partition. Only `from_step` and `process` are required.
+
+    Attributes:
+        name: that of the step.
+        fingerprint: a digest of all that gives the state its meaning. A worker refuses a checkpoint with another one.
+        repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
+            to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
+    """
+
+    name: str
+    fingerprint: Fingerprint
+    repairs: "Repairs | None" = None
+
+    @classmethod
+    @abstractmethod
+    def from_step(cls, step: Any, context: OperatorContext) -> Self:
+        """Return an operator with an empty state. ``step`` is of the class of `Step` that names this operator."""
+
+    @abstractmethod
     def process(self, flow: Flow) -> None:
-        """Process the next batch."""
+        """Update the state with ``flow.batch``, and add what is to be published to ``flow.output``.
+
+        The batch has each valid record once, in the order of offsets; it may be empty. Only those of the kind ``EVENT`` have
+        values, the others are ticks or filtered. Other operators get the same arrays, so do not change them. Report events that
+        are invalid for this operator in ``flow.rejections``: they become dead letters.
+        """
+
+    def split(self, flow: Flow) -> Iterator[Flow]:
+        """Yield the parts in which this operator and its followers process a batch, if something must happen at an offset."""
+        yield flow
+
+    def flush(self, request: Flush, output: StageOutput) -> None:
+        """Add the dirty rows that are due to ``output``. They count as published from now on.
+
+        A checkpoint can be written while rows are dirty, so `restore` must find them dirty again.
+        """
+        return
 
     def state(self, buffer: SnapshotBuffer) -> State:
-        """Return a copy of the state, allocated from ``buffer``."""
+        """Return a copy of the state as named arrays; large ones should be allocated from ``buffer``.
+
+        The partition waits meanwhile. The copy is stored in the background, once Kafka has acknowledged all earlier output.
+        """
+        return {}
 
     def restore(self, arrays: Arrays) -> None:
-        """Restore a state that `state` returned."""
+        """Take over what `state` has returned, in this release or an earlier one. Copy the arrays that will change."""
+        return
+
+    def state_bytes(self) -> int:
+        """Return the approximate size of `state`. Unlike the other methods, this is also called during `process`."""
+        return 0
+
+    def ledger(self) -> dict[str, int] | None:
+        """Return how many valid records had each outcome; None for no line in the ledger.
+
+        Each counts once, as ``ticks``, ``aggregated``, ``duplicates``, ``late`` or ``filtered``. The counts belong to the state.
+        """
+        return None
+
+    def gauges(self) -> Mapping[MetricSpec, float]:
+        """Return the values of metrics whose only label is the step's owner. Those of all partitions are added."""
+        return {}
+
+    @property
+    def newest_ms(self) -> int | None:
+        """The event time (epoch ms) that it has reached, if it keeps one."""
+        return None
+
+    def repeat(self, name: str) -> "Operator":
+        """Return an operator that computes the same rows from the start of the log without publishing them.
+
+        Only operators with followers need this; see `Follower.start_after`.
+        """
+        raise NotImplementedError(f"{self.name} cannot have followers")
 
 
-class Follower(Operator, Protocol):
-    """An operator that reads the rows of a pipeline's windows."""
+class Follower(Operator):
+    """An operator that reads the rows of another one, its head, from ``flow.aggregated``."""
 
+    @abstractmethod
     def watches(self, key_ids: I64) -> Mask:
-        """Return for the final rows of which keys it waits."""
+        """Return for the final rows of which keys it waits. Workers close the windows of those that fall silent."""
 
+    @abstractmethod
     def start_after(self, windows_state: Arrays) -> bool:
-        """Try to start without a state of its own, after the windows were restored; False if it needs all their rows.
+        """Try to start without a state of its own, after the head was restored; False if it needs all the head's rows.
 
         Raises:
             CheckpointError: it can neither start here nor catch up.

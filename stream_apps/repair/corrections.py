@@ -14,6 +14,7 @@ from fluvial.log.versions import version_of
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
+from fluvial.plan.steps import reader_of
 from fluvial.stream_apps.encoding import (
     EncodedColumns,
     EncodedRecords,
@@ -23,7 +24,6 @@ from fluvial.stream_apps.encoding import (
 )
 from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
 from fluvial.stream_apps.operators.copy.repartition import copy_events, copy_previews, rows_as_events
-from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.stream_apps.repair.versions import RETRACTION
 from fluvial.stream_apps.validation import take_batch
 from fluvial.transport.deployment import DeploymentRecord

@@ -9,6 +9,7 @@ from fluvial.diagnostics import failpoints
 from fluvial.errors import FluvialError
 from fluvial.stream_apps.operators.lookup.enrichment import Lookups, mark_record
 from fluvial.stream_apps.operators.lookup.table import LookupTable
+from fluvial.stream_apps.operators.windows.in_stage import lacks_versions
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.publisher import Publisher
 
@@ -62,4 +63,4 @@ class LookupMarker:
 
     def _lacks_mark(self, stage: PartitionStage, table: LookupTable, position: int) -> bool:
         is_marked = self._marked.get(stage, {}).get(table.lookup.name, 0) >= position
-        return not is_marked and stage.lacks_versions(table, position)
+        return not is_marked and lacks_versions(stage, table, position)

@@ -34,6 +34,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
+from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.admin import GroupProgress
@@ -99,7 +100,7 @@ async def seed(settings: Settings, sensors: int) -> None:
             for minute in range(SEEDED_MINUTES):
                 events = EventColumns(readings(sensor, zeros + minute, sensors), zeros == 0, ())
                 batch = StageBatch(zeros.astype(np.uint8), zeros, zeros, events.columns["sensor_id"], zeros - 1, events)
-                for aggregation in stage.aggregations.values():
+                for aggregation in aggregations_of(stage).values():
                     # Earlier minutes do not change the size of the other pipelines' state.
                     if aggregation.pipeline.name == SENSOR_HOUR.name or minute >= SEEDED_MINUTES - 2:
                         aggregation.fold(batch)

@@ -9,6 +9,7 @@ from confluent_kafka.admin import AdminClient
 from fluvial.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
+from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher
 from support import large_stages
@@ -27,7 +28,7 @@ async def test_checkpoint_and_recovery_of_a_million_windows_are_fast(kafka: Kafk
     stage.state()
     for batch in large_stages.batches(WINDOWS):
         large_stages.fold(stage, batch)
-    assert stage.aggregations["sensor_minute"].windows.open_windows == WINDOWS
+    assert aggregations_of(stage)["sensor_minute"].windows.open_windows == WINDOWS
     async with Publisher(kafka) as publisher:
         for i in range(3):
             # Every tenth window changes, and therefore every block of the checkpoint.

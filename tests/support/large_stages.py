@@ -8,6 +8,7 @@ from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_str
 from fluvial.columnar.records import EventColumns
 from fluvial.engine.windows import StageBatch
 from fluvial.plan.plans import plan_topics
+from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -52,7 +53,7 @@ def readings(first: int, sensors: range, *, per_second: int) -> StageBatch:
 
 def fold(s: PartitionStage, batch: StageBatch) -> None:
     """Process decoded events, as the stage does after its decoder."""
-    for aggregation in s.aggregations.values():
+    for aggregation in aggregations_of(s).values():
         aggregation.process(batch)
     s.records += len(batch)
     for branch in s.branches:

@@ -15,6 +15,7 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.lookup.enrichment import mark_record
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.windows.in_stage import lacks_versions
 from fluvial.testing.memory import _primary_key, _rows, append_versions, lookups_in_memory
 from fluvial.verify.oracle.comparison import TableReader
 from support import sql
@@ -123,7 +124,7 @@ class LookupWorker(SteppedWorker):
         for place in self._stages if places is None else places:
             stage = self._stages[place]
             for table in self._lookups.tables.values():
-                if stage.lacks_versions(table, table.end):
+                if lacks_versions(stage, table, table.end):
                     mark = mark_record(stage.plan, stage.partition, table, table.end)
                     self._append(place, mark.key, mark.value, mark.headers)
 

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration, testing
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.snapshots import arrays_of
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.encoding import encode_output
@@ -124,7 +125,7 @@ class SteppedWorker(MemoryWorker):
 
     def _publish_overdue_rows(self, place: Place) -> None:
         stage, counts = self._stages[place], dict.fromkeys(self._deployment.plans, PARTITIONS)
-        output = stage.overdue_rows(self.seconds)
+        output = stage.flush(Flush(FlushReason.TIMER, self.seconds))
         self._write_rows(output)
         self._append_copies(
             encode_output(StageOutput(rekeyed=output.rekeyed), stage.plan, self._deployment.writers, counts)

@@ -16,7 +16,7 @@ class PendingWindows:
 
     def __init__(self) -> None:
         self._windows = _new_windows(0)
-        self._searched_at = -np.inf
+        self._flushed_at = -np.inf
         self._has_batches = False
 
     def note_batch(self, rows: Table, slots: int) -> None:
@@ -34,9 +34,9 @@ class PendingWindows:
         self._windows = grown(self._windows, len(windows), _new_windows)
         noted = self._windows[: len(windows)]
         pending = np.flatnonzero((windows["count"] != noted["count_in_row"]) & (windows["key"] >= 0))
-        since = noted["pending_since"][pending] = np.minimum(noted["pending_since"][pending], self._searched_at)
+        since = noted["pending_since"][pending] = np.minimum(noted["pending_since"][pending], self._flushed_at)
         if self._has_batches:
-            self._searched_at = now
+            self._flushed_at = now
         overdue: I64 = pending[since <= now - wait_seconds]
         self._note_counts(overdue, windows["count"][overdue])
         return overdue[np.argsort(windows["start"][overdue], kind="stable")]

@@ -7,6 +7,7 @@ from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, Topic
 from fluvial.errors import PipelineError
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.steps import AlertStep, CopyEventsStep, CopyRowsStep, JoinInputStep, JoinStep, Step, WindowStep
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,6 +35,24 @@ class TopicPlan:
     alerts: Mapping[str, tuple[AlertRule, ...]] = field(default_factory=dict)
     join: PlannedPipeline | None = None
     joined_by: tuple[PlannedRekey, ...] = ()
+
+    @property
+    def steps(self) -> tuple[Step, ...]:
+        """The steps that read its records, in the order in which they run."""
+        steps: list[Step] = [CopyEventsStep(rekey) for rekey in self.rekeys if rekey.join is None]
+        steps += [JoinInputStep(joining.join_input, joining) for joining in self.joined_by]
+        for pipeline in self.pipelines:
+            copies = map(CopyRowsStep, self.forwards.get(pipeline.name, ()))
+            rules = map(AlertStep, self.alerts.get(pipeline.name, ()))
+            steps.append(WindowStep(pipeline, followers=(*copies, *rules)))
+        if self.join is not None and self.join.rekey is not None:
+            steps.append(JoinStep(self.join.rekey, self.join))
+        return tuple(steps)
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        """The `Step.output_topics` of all its steps."""
+        return tuple(topic for head in self.steps for step in (head, *head.followers) for topic in step.output_topics)
 
     @property
     def upstream_topics(self) -> tuple[str, ...]:

@@ -11,17 +11,19 @@ from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.reach import archived_ranges
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.log.sources import ArchiveSource
 from fluvial.lookups.loading import load_started_lookups
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
+from fluvial.plan.steps import reader_of
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output
-from fluvial.stream_apps.rebuilds import StageRebuilds, reader_of, seed_name
+from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -113,14 +115,14 @@ class Seeding:
 
     async def _publish(self, publisher: Publisher, stage: PartitionStage, output: StageOutput) -> None:
         # Workers have read these records before, and have published their dead letters.
-        output = stage.rebuilds.withhold_incomplete(replace(output, dead=[]))
+        output = replace(output, dead=[])
         encoded = await asyncio.to_thread(encode_output, output, self._plan, self._writers, self._partitions)
         for delivery in await publish_output(encoded, publisher):
             await delivery
 
     async def _checkpoint(self, publisher: Publisher, stages: Mapping[int, PartitionStage]) -> None:
         for partition, stage in stages.items():
-            await self._publish(publisher, stage, stage.held_rows())
+            await self._publish(publisher, stage, stage.flush(Flush(FlushReason.END_OF_BACKLOG)))
             snapshot = await asyncio.to_thread(stage.state) | {NEWEST_MS: stage.newest_ms}
             await self._store.write(publisher, self._place(partition), stage.next_offset, snapshot)
         failpoints.hit("apply.after-seed")

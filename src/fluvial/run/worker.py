@@ -26,10 +26,11 @@ from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.placement import key_fields
+from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.warm_up import warm_up
-from fluvial.stream_apps.worker import Worker
+from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_shapes
 from fluvial.transport.app import BatchApp
 from fluvial.transport.deployment import read_deployment
@@ -100,26 +101,25 @@ def build_worker(
     worker = settings.worker
     if any(map(deployment.is_held, deployment.rebuilds)):
         worker = worker.model_copy(update={"checkpoint_seconds": min(worker.checkpoint_seconds, PROGRESS_SECONDS)})
-    return Worker(
-        settings.kafka,
+    factory = StageFactory(
         worker,
         plans,
         decoders,
-        writers,
         partitions,
-        from_available,
-        traces=traces,
-        erased=erased,
+        deployment,
         key_fields=key_fields(catalog, plans),
-        find_split_keys=partial(_find_split_keys, settings, catalog),
-        alert_history=_alert_history(settings) if any(plan.alerts for plan in plans.values()) else None,
-        guard=guard,
-        check_stores=partial(_check_stores, settings, catalog),
-        repair_log=DeferredLog(settings, catalog),
-        deployment=deployment,
         erased_for_rebuilds=read_erased(settings.kafka, plans) if deployment.rebuilds else NOTHING_ERASED,
         lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
     )
+    services = WorkerServices(
+        repair_log=DeferredLog(settings, catalog),
+        alert_history=_alert_history(settings) if any(plan.alerts for plan in plans.values()) else None,
+        guard=guard,
+        check_stores=partial(_check_stores, settings, catalog),
+        find_split_keys=partial(_find_split_keys, settings, catalog),
+        erased=erased,
+    )
+    return Worker(settings.kafka, factory, writers, services, from_available, traces=traces)
 
 
 def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
@@ -169,15 +169,14 @@ def topic_encoders(
     Raises:
         SchemaError: a schema is not registered.
     """
-    schemas = {t: catalog.schema_of(t) for t in rekeyed}
+    schemas = {t: catalog.schema_of(t) for t in rekeyed.union(*(plan.output_topics for plan in plans.values()))}
     alerts = catalog.kafka.topic(ALERTS_TOPIC)
     late = load_schema("fluvial.LateEvent")
     if any(plan.alerts for plan in plans.values()):
         schemas[alerts] = load_schema(ALERT)
     for plan in plans.values():
-        schemas |= {plan.late_topic: late} if plan.join else {}
-        for pipeline in plan.pipelines:
-            schemas |= {pipeline.result_topic: catalog.schema_of(pipeline.result_topic), plan.late_topic: late}
+        if plan.join or plan.pipelines:
+            schemas[plan.late_topic] = late
     encoders = {topic: Encoder(s, registry.schema_id(f"{topic}-value", s)) for topic, s in schemas.items()}
     dead = load_schema("fluvial.DeadLetter")
     any_topic = next(iter(plans.values())).dead_letter_topic

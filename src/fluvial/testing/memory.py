@@ -19,6 +19,7 @@ from fluvial.columnar.records import Column, DoubleLists, Spans, StringLists
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.lookups import VALID_FROM
 from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.lookups import find_lookup
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
@@ -311,7 +312,7 @@ class MemoryWorker:
             if not self._repair() and not self._correct_alerts():
                 break
         for stage in self._stages.values():
-            self._write_rows(stage.open_rows())
+            self._write_rows(stage.flush(Flush(FlushReason.END_OF_RUN)))
         self._repair()
         return Result(
             {
@@ -362,7 +363,7 @@ class MemoryWorker:
             job = repairs.take_job()
             assert job is not None
             repairs.settle(job.index, self._do_job(stage, job))
-            self._write_rows(stage.unreplaced_rows())
+            self._write_rows(stage.flush(Flush(FlushReason.END_OF_REPAIR)))
         return bool(due)
 
     def _do_job(self, stage: PartitionStage, job: AnyJob) -> Settlement:

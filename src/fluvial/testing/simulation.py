@@ -26,7 +26,8 @@ from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import result_target
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
-from fluvial.stream_apps.worker import Worker
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.app import DrainError, FetchConditions, SimulatedApp
 from fluvial.testing.cassandra import (
@@ -42,6 +43,7 @@ from fluvial.testing.loop import NO_PROCESS, Process, ProcessKilled, StuckError,
 from fluvial.testing.memory import Deployment
 from fluvial.testing.repair_log import SimulatedRepairLog
 from fluvial.transport.clients import Clients
+from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.messages import PlainRecord
 from fluvial.transport.record_batches import TICK_HEADER
 
@@ -488,17 +490,12 @@ class Simulation:
         d = self.corrected if service.generation else self.deployment
         decoders = {topic: d.decoder(topic) for topic in d.plans}
         partitions = dict.fromkeys(self.kafka.topics, PARTITIONS)
-        worker = Worker(
-            KAFKA,
-            settings,
-            d.plans,
-            decoders,
-            d.writers,
-            partitions,
-            clients=self._clients(process),
-            alert_history=MemoryHistory(self.cassandra.read_rows, self._wait_until_written),
+        factory = StageFactory(settings, d.plans, decoders, partitions, DeploymentRecord(service.generation))
+        services = WorkerServices(
             repair_log=SimulatedRepairLog(self.kafka, self.fetching) if self.plan.repairs else None,
+            alert_history=MemoryHistory(self.cassandra.read_rows, self._wait_until_written),
         )
+        worker = Worker(KAFKA, factory, d.writers, services, clients=self._clients(process))
         service.app = worker.app
         self._workers.append((process, service.generation, worker))
         await worker.app.run()

@@ -40,7 +40,7 @@ class Horizon:
     skipped_before: int
     complete_from: int
 
-    def withholds(self, window_start: I64, window_end: I64) -> Mask:
+    def excludes(self, window_start: I64, window_end: I64) -> Mask:
         """Return which rows must not be published, because they may lack events that the table's rows include."""
         return (window_start < self.complete_from) & (window_end > self.skipped_before)
 

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from typing import Any, Protocol
+from typing import Any, Protocol, Self
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,11 +21,11 @@ from fluvial.engine.layout import (
     as_words,
 )
 from fluvial.engine.snapshots import SnapshotBuffer, State
-from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.fingerprints import rule_fingerprint
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.steps import AlertStep
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import CorrectionJob, KeyToCorrect
 from fluvial.stream_apps.operators.alerts.corrections.messages import Answer, Message, Request, key_hashes, messages_in
 from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorrections, PendingKey
@@ -51,7 +51,8 @@ from fluvial.stream_apps.operators.alerts.state import (
     rule_configuration,
     series_key,
 )
-from fluvial.stream_apps.operators.protocol import Arrays, Flow
+from fluvial.stream_apps.operators.protocol import Arrays, Flow, Follower, OperatorContext
+from fluvial.stream_apps.operators.windows.operator import WindowOperator
 
 Columns = Mapping[str, Column]
 
@@ -350,10 +351,17 @@ def _doubles(column: Column) -> F64:
     return column.values.astype(np.float64, copy=False)
 
 
-class AlertOperator:
+class AlertOperator(Follower):
     """Evaluates one alert rule over the output of a pipeline's windows."""
 
-    def __init__(self, rule: AlertRule, aggregation: Aggregation, upstream_partitions: int) -> None:
+    @classmethod
+    def from_step(cls, step: AlertStep, context: OperatorContext) -> Self:
+        assert isinstance(context.head, WindowOperator)
+        return cls(step.rule, context.head, context.upstream_partitions)
+
+    def __init__(self, rule: AlertRule, windows: WindowOperator, upstream_partitions: int) -> None:
+        aggregation = windows.aggregation
+        self._gate = windows.gate
         self.name = f"alert:{rule.name}"
         self.pipeline = rule.pipeline
         self.fingerprint = rule_fingerprint(rule)
@@ -370,8 +378,8 @@ class AlertOperator:
             alerts = self._evaluator.process(aggregated.columns, aggregated.keys, self._aggregation, messages)
         else:
             alerts = self._evaluator.process(aggregated.inputs, self._aggregation)
-        if alerts is not None:
-            flow.output.alerts.append(alerts)
+        if alerts is not None and (admitted := self._gate.admit(alerts)):
+            flow.output.alerts.append(admitted)
 
     def watches(self, key_ids: I64) -> Mask:
         """Return for which keys the rule reads the rows."""

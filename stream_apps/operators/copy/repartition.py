@@ -3,12 +3,14 @@
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from typing import Self
 
 import numpy as np
 
 from fluvial.columnar.columns import longs, repeat_text
 from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
 from fluvial.engine.changed_keys import ChangeTimer
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.hashing import Interner
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, NO_TIME, PARTITION_TICK
@@ -18,8 +20,17 @@ from fluvial.plan.fingerprints import rekey_fingerprint
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.previews import previews_in
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
+from fluvial.plan.steps import CopyStep
 from fluvial.stream_apps.operators.functions import apply_functions
-from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, StageOutput
+from fluvial.stream_apps.operators.protocol import (
+    Arrays,
+    Copies,
+    Flow,
+    Follower,
+    Operator,
+    OperatorContext,
+    StageOutput,
+)
 from fluvial.stream_apps.operators.windows.operator import WindowOperator
 from fluvial.stream_apps.repair.ranges import hash_keys
 from fluvial.stream_apps.repair.versions import PREVIEW
@@ -79,7 +90,7 @@ def _earliest(times: I64, default: int) -> int:
     return int(np.partition(times, stragglers)[stragglers]) if len(times) else default
 
 
-class _Repartition:
+class _Repartition(Operator):
     """What copying events and copying rows have in common."""
 
     def __init__(self, rekey: PlannedRekey, *, event_time: str, partition: int, generation: int) -> None:
@@ -167,8 +178,14 @@ class EventRepartition(_Repartition):
 
     _time = NO_TIME
 
+    @classmethod
+    def from_step(cls, step: CopyStep, context: OperatorContext) -> Self:
+        return cls(
+            step.rekey, event_time=context.plan.event_time, partition=context.partition, generation=context.generation
+        )
+
     def process(self, flow: Flow) -> None:
-        """Process the next batch.
+        """Copy the events of a batch, and advance the time with them and with the partition's ticks.
 
         Raises:
             PipelineError: a function of the pipeline fails.
@@ -191,23 +208,40 @@ class EventRepartition(_Repartition):
         self._time = int(arrays["time"][0])
 
 
-class RowRepartition(_Repartition):
+class RowRepartition(_Repartition, Follower):
     """Copies the final rows of a pipeline, and announces the least start that a later one can have."""
 
     def __init__(self, rekey: PlannedRekey, *, event_time: str, partition: int, generation: int) -> None:
         super().__init__(rekey, event_time=event_time, partition=partition, generation=generation)
         self._preview_timer = ChangeTimer()
+        self._windows: WindowOperator | None = None
 
-    def add_previews(self, windows: WindowOperator, now: float, output: StageOutput) -> None:
-        """Add previews of the windows that have changed, if they are due. ``now`` is a monotonic time in seconds.
+    @classmethod
+    def from_step(cls, step: CopyStep, context: OperatorContext) -> Self:
+        assert isinstance(context.head, WindowOperator)
+        operator = cls(
+            step.rekey, event_time="window_start", partition=context.partition, generation=context.generation
+        )
+        operator._windows = context.head
+        return operator
+
+    def flush(self, request: Flush, output: StageOutput) -> None:
+        """Add previews of the dirty windows, if they are due (R49).
 
         Raises:
             PipelineError: a function of the downstream pipeline fails.
         """
-        rekey, source = self._rekey, windows.aggregation.pipeline
+        windows = self._windows
+        if windows is None or request.reason is not FlushReason.TIMER:
+            return
+        rekey = self._rekey
+        source = windows.aggregation.pipeline
         # The events of a rollup have already waited upstream.
         wait_seconds = (rekey.preview_ms - previews_in(source)) / 1000
-        if rekey.preview_ms and (rows := windows.changed_rows(self._preview_timer, now, wait_seconds)) is not None:
+        if (
+            rekey.preview_ms
+            and (rows := windows.changed_rows(self._preview_timer, request.now, wait_seconds)) is not None
+        ):
             copies = copy_previews(rekey, source, rows, self._partition, self._generation)
             output.rekeyed.append(Copies(rekey, self._partition, self._generation, copies, None))
 
@@ -226,13 +260,6 @@ class RowRepartition(_Repartition):
         final = np.flatnonzero(columns.longs("final").values)
         final = final[np.lexsort((aggregated.keys[final], start[final], offset[final]))]
         self._publish(flow, take_batch(rows, final), _least_next_start(aggregated.aggregation))
-
-    def state(self, buffer: SnapshotBuffer) -> State:
-        """Return no arrays: the windows have the state."""
-        return {}
-
-    def restore(self, arrays: Arrays) -> None:
-        """Do nothing."""
 
     def watches(self, key_ids: I64) -> Mask:
         """Return that it waits for the rows of all keys: any open window holds back the announced time."""

@@ -1,6 +1,7 @@
 """Copy the events of one side of a join to the topic of both sides (R110)."""
 
 from collections import deque
+from typing import Self
 
 import numpy as np
 
@@ -10,8 +11,9 @@ from fluvial.declare.durations import MINUTE_MS
 from fluvial.declare.joins import UPSTREAM_IDENTITY_HASH
 from fluvial.engine.windows import StageBatch, hash_values
 from fluvial.plan.planned import PlannedJoin, PlannedRekey
+from fluvial.plan.steps import CopyStep, JoinInputStep
 from fluvial.stream_apps.operators.copy.repartition import EventRepartition, upstream_columns
-from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.operators.protocol import Flow, OperatorContext
 from fluvial.stream_apps.repair.ranges import combine
 from fluvial.stream_apps.validation import take_batch
 
@@ -36,6 +38,11 @@ class JoinInput(EventRepartition):
         is_backlog: whether the partition had further records after the last batch.
     """
 
+    @classmethod
+    def from_step(cls, step: CopyStep, context: OperatorContext) -> Self:
+        assert isinstance(step, JoinInputStep)
+        return cls(step.joining, context.plan.topic, partition=context.partition, generation=context.generation)
+
     def __init__(self, joining: PlannedRekey, topic: str, *, partition: int, generation: int) -> None:
         """``joining`` is what reads the copies, ``topic`` that of the side."""
         assert joining.join is not None
@@ -52,7 +59,7 @@ class JoinInput(EventRepartition):
         self._announcements = deque[tuple[int, int]](maxlen=MOST_ANNOUNCEMENTS)
 
     def process(self, flow: Flow) -> None:
-        """Process the next batch."""
+        """Copy the events of a batch, and note how far that has got ahead of the join."""
         before = self._announcer.announced
         super().process(flow)
         self.is_backlog = flow.is_backlog

@@ -1,16 +1,20 @@
 """The operator that joins the copies of both sides in one partition (R112 to R114)."""
 
 from collections import Counter
+from collections.abc import Mapping
+from typing import Self
 
 import numpy as np
 
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns
+from fluvial.diagnostics import metrics
 from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
 from fluvial.engine.rows import Late
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import StageBatch
 from fluvial.plan.fingerprints import rekey_fingerprint
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.steps import JoinStep
 from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.buffer import EventBuffer
 from fluvial.stream_apps.operators.join.inputs import is_right
@@ -25,7 +29,7 @@ from fluvial.stream_apps.operators.join.matching import (
     values_of,
 )
 from fluvial.stream_apps.operators.join.pending import JoinRepairs
-from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow
+from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, Operator, OperatorContext
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.operators.windows.late_events import late_events
 from fluvial.stream_apps.repair.ranges import ENDLESS
@@ -43,7 +47,7 @@ class _NewCopies(Selection):
         return self._filter_repeated_copies(records, batch), []
 
 
-class JoinOperator:
+class JoinOperator(Operator):
     """Publishes the joined events of a pipeline to its repartition topic, in the order of their times.
 
     Attributes:
@@ -51,6 +55,17 @@ class JoinOperator:
         time: the least time that the partitions of both sides have announced; −`ENDLESS` until all have.
         repairs: None if the pipeline drops late events.
     """
+
+    repairs: JoinRepairs | None
+
+    @classmethod
+    def from_step(cls, step: JoinStep, context: OperatorContext) -> Self:
+        return cls(
+            step.pipeline,
+            partition=context.partition,
+            generation=context.generation,
+            upstream_partitions=context.upstream_partitions,
+        )
 
     def __init__(self, pipeline: PlannedPipeline, *, partition: int, generation: int, upstream_partitions: int) -> None:
         """``upstream_partitions`` is the number of partitions of both sides together."""
@@ -75,8 +90,14 @@ class JoinOperator:
         self.repairs = JoinRepairs(self._rekey, partition, generation) if pipeline.is_repaired else None
 
     @property
-    def counts(self) -> dict[str, int]:
-        """The ledger's part: the records by outcome, and what is left out of the joined events."""
+    def newest_ms(self) -> int | None:
+        return self.time if self.time > -ENDLESS else None
+
+    def gauges(self) -> Mapping[metrics.MetricSpec, float]:
+        return {metrics.JOIN_EVENTS: self.waiting_events}
+
+    def ledger(self) -> dict[str, int]:
+        """Return the outcomes, in which events in time count as aggregated, and what is left out of the joined events."""
         return {outcome: self._counts[outcome] for outcome in _OUTCOMES} | self._left_out.counts
 
     @property
@@ -89,7 +110,7 @@ class JoinOperator:
         return self._lefts.size_bytes + self._rights.size_bytes + self._left_out.size_bytes
 
     def process(self, flow: Flow) -> None:
-        """Process the next batch.
+        """Buffer both sides, publish the left events whose interval is complete, and invalidate what late events change.
 
         Raises:
             PipelineError: a function of the pipeline fails.

@@ -6,6 +6,7 @@ from typing import Protocol
 from faust.types import TP
 
 from fluvial.stream_apps.operators.join.inputs import JoinInput
+from fluvial.stream_apps.operators.join.operator import JoinOperator
 from fluvial.stream_apps.stage import PartitionStage
 
 PACING_SECONDS = 0.1
@@ -41,8 +42,8 @@ class JoinPacer:
         """Pause the partitions that are too far ahead, and resume the others."""
         times: dict[str, int] = {}
         for tp, stage in stages.items():
-            if stage.join is not None:
-                times[tp.topic] = min(stage.join.time, times.get(tp.topic, stage.join.time))
+            for join in stage.operators_of(JoinOperator):
+                times[tp.topic] = min(join.time, times.get(tp.topic, join.time))
         live, behind = set[TP](), set[TP]()
         for tp, stage in stages.items():
             for branch in stage.branches:

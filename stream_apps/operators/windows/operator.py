@@ -1,23 +1,27 @@
 """The operator that aggregates the events of a pipeline."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, Self
 
 import numpy as np
 
 from fluvial.aggregates.named import state_column
-from fluvial.columnar.records import Column, Longs, Spans, before_offset, take
+from fluvial.columnar.records import Column, Longs, Mask, Spans, before_offset, take
+from fluvial.diagnostics import metrics
 from fluvial.engine.changed_keys import ChangeTimer
-from fluvial.engine.layout import EVENT
+from fluvial.engine.flush import Flush, FlushReason
+from fluvial.engine.layout import EVENT, NO_TIME
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.plan.fingerprints import pipeline_fingerprint
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.planned import PlannedRekey
 from fluvial.plan.previews import previews_in
+from fluvial.plan.steps import AlertStep, CopyRowsStep, WindowStep
+from fluvial.stream_apps.gate import OutputGate
 from fluvial.stream_apps.operators.alerts.corrections.messages import can_have_unmet_keys, requests_with_fields
-from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, LiveEnrichment, LookupChange, Lookups
-from fluvial.stream_apps.operators.protocol import Arrays, Flow, StageOutput
+from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
+from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
 from fluvial.stream_apps.operators.windows.late_events import late_events
 from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
@@ -50,29 +54,29 @@ def _period(offsets: Any) -> Any:
     return offsets // FORGET_EVERY_OFFSETS
 
 
-class WindowOperator:
-    """Selects and aggregates a pipeline's events, and publishes its rows and late events.
+class WindowOperator(Operator):
+    """Selects and aggregates a pipeline's events, and publishes its rows and late events."""
 
-    ``has_alerts``: alert rules keep a state for each key, by its id.
-    """
+    repairs: WindowRepairs | None
 
-    def __init__(
-        self,
-        pipeline: PlannedPipeline,
-        forwards: tuple[PlannedRekey, ...],
-        *,
-        partition: int,
-        generation: int,
-        upstream_partitions: int,
-        has_alerts: bool,
-        lookups: Lookups = NO_LOOKUPS,
-    ) -> None:
+    @classmethod
+    def from_step(cls, step: WindowStep, context: OperatorContext) -> Self:
+        return cls(step, context)
+
+    def __init__(self, step: WindowStep, context: OperatorContext) -> None:
+        pipeline = step.pipeline
+        generation = context.generation
+        upstream_partitions = context.upstream_partitions
+        forwards = tuple(follower.rekey for follower in step.followers if isinstance(follower, CopyRowsStep))
+        self._step = step
+        self._context = context
+        self.gate = OutputGate(pipeline.key, context.deployment.horizon(pipeline.name))
         self.name = pipeline.name
         self.fingerprint = pipeline_fingerprint(pipeline, upstream_partitions, forwards)
         merged = exported_states(forwards)
         self.aggregation = Aggregation(
             pipeline,
-            partition=partition,
+            partition=context.partition,
             generation=generation,
             upstream_partitions=upstream_partitions,
             exported=merged,
@@ -81,19 +85,23 @@ class WindowOperator:
         self._state_columns = {state_column(name) for name in merged}
         self._previews = Previews(pipeline, generation) if previews_in(pipeline) else None
         self._preview_timer = ChangeTimer()
-        self.join = LiveEnrichment(pipeline, lookups) if pipeline.join else None
+        self.enrichment = LiveEnrichment(pipeline, context.lookups) if pipeline.join else None
         self.repairs = None
         if pipeline.is_repaired:
-            self.repairs = WindowRepairs(self.aggregation, merged, upstream_partitions, self.join, self._previews)
+            self.repairs = WindowRepairs(
+                self.aggregation, merged, upstream_partitions, self.gate, self.enrichment, self._previews
+            )
         self._selection = new_selection(
             pipeline,
             live_corrections(pipeline),
             generation=generation,
             upstream_partitions=upstream_partitions,
         )
+        # Alert rules keep a state for each key, by its id.
+        has_alerts = any(isinstance(follower, AlertStep) for follower in step.followers)
         self._forgets_keys = self.aggregation.can_forget_keys and not has_alerts
 
-    def parts(self, flow: Flow) -> Iterator[Flow]:
+    def split(self, flow: Flow) -> Iterator[Flow]:
         """Yield a flow in the parts that `process` needs: keys are forgotten and added between them."""
         offsets = flow.batch.offset
         firsts = set(np.searchsorted(offsets, list(self._requested_keys(flow))).tolist())
@@ -107,7 +115,7 @@ class WindowOperator:
             yield replace(flow, records=before_offset(flow.records, end), batch=take_batch(flow.batch, rows))
 
     def process(self, flow: Flow) -> None:
-        """Process the next batch.
+        """Fold the events into their windows, publish the rows that are due, and invalidate those that lack late events.
 
         Raises:
             PipelineError: a function of the pipeline fails.
@@ -127,33 +135,38 @@ class WindowOperator:
         if len(aggregated.keys):
             rows = _final_rows(aggregated.columns) if self._has_previews else aggregated.columns
             self._add_rows(rows, flow.output)
-        if aggregated.deleted is not None:
-            flow.output.deleted.append((self.aggregation.pipeline, aggregated.deleted))
+        if aggregated.deleted is not None and (deleted := self.gate.admit(aggregated.deleted)):
+            flow.output.deleted.append((self.aggregation.pipeline, deleted))
         if not flow.is_backlog:
-            self.release_rows(flow.output)
+            self.flush(Flush(FlushReason.END_OF_BACKLOG), flow.output)
         if len(aggregated.late.record):
             pipeline, generation = self.aggregation.pipeline, self.aggregation.generation
             flow.output.late.append(late_events(pipeline, generation, flow.records, batch, aggregated.late))
 
-    def release_rows(self, output: StageOutput) -> None:
-        """Add the rows that a backlog has held back to an output."""
-        if (rows := self.aggregation.take_held_rows()) is not None and not self._has_previews:
-            self._add_rows(rows, output)
+    def flush(self, request: Flush, output: StageOutput) -> None:
+        """Add the early rows that are due (R31, R37), and the final rows that no repair is going to replace (R94)."""
+        has_waiting_rows = self.gate.dirty_rows > 0 and request.reason is not FlushReason.END_OF_BACKLOG
+        if has_waiting_rows and self.repairs and (rows := self.gate.flush(self.repairs.repairing_keys())):
+            output.rows.append((self.aggregation.pipeline, rows))
+        match request.reason:
+            case FlushReason.TIMER:
+                self._add_overdue_rows(request.now, output)
+            case FlushReason.END_OF_BACKLOG:
+                if (rows := self.aggregation.take_held_rows()) is not None and not self._has_previews:
+                    self._add_rows(rows, output)
+            case FlushReason.END_OF_RUN:
+                if (rows := self._with_previews().unreleased_rows()) is not None:
+                    self._add_rows(rows, output)
 
-    def add_open_rows(self, output: StageOutput) -> None:
-        """Add an early row of every open window to an output (R31), unless the end of a backlog has just added the same."""
-        if (rows := self._with_previews().unreleased_rows()) is not None:
-            self._add_rows(rows, output)
-
-    def add_overdue_rows(self, now: float, output: StageOutput) -> None:
-        """Add early rows with the events that have waited for one (R37). ``now`` is a monotonic time in seconds."""
+    def _add_overdue_rows(self, now: float, output: StageOutput) -> None:
         if not self._has_previews:
             if (rows := self.aggregation.overdue_rows(now)) is not None:
                 self._add_rows(rows, output)
         # Previews have already waited upstream.
         elif (rows := self.changed_rows(self._preview_timer, now, 0.0)) is not None:
             columns = {name: column for name, column in rows.items() if name not in self._state_columns}
-            output.rows.append((self.aggregation.pipeline, columns))
+            if admitted := self.gate.admit(columns):
+                output.rows.append((self.aggregation.pipeline, admitted))
 
     def changed_rows(self, timer: ChangeTimer, now: float, wait_seconds: float) -> dict[str, Column] | None:
         """Return early rows, with states, of the keys that have changed since a timer was last due; None if it is not."""
@@ -166,7 +179,9 @@ class WindowOperator:
         aggregation = self._with_previews()
         if (rows := aggregation.changed_rows(offset)) is None:
             return None
-        columns = self._without_outdated(aggregation.columns_with_states(rows))
+        columns = aggregation.columns_with_states(rows)
+        if (is_outdated := self._find_outdated(columns)) is not None:
+            columns = {name: take(column, np.flatnonzero(~is_outdated)) for name, column in columns.items()}
         return columns if len(columns["final"]) else None
 
     @property
@@ -179,12 +194,42 @@ class WindowOperator:
         return self.aggregation if previews is None else self.aggregation.with_events(previews)
 
     def _add_rows(self, rows: dict[str, Column], output: StageOutput) -> None:
-        if len(rows["final"]):
-            output.rows.append((self.aggregation.pipeline, self._without_outdated(rows)))
+        if len(rows["final"]) and (admitted := self.gate.admit(rows, self._find_outdated(rows))):
+            output.rows.append((self.aggregation.pipeline, admitted))
 
-    def _without_outdated(self, rows: dict[str, Column]) -> dict[str, Column]:
-        """Return live rows, except for the early ones of windows that a repair has corrected: it publishes them instead."""
-        return rows if self.repairs is None else self.repairs.note_rows(rows)
+    def _find_outdated(self, rows: dict[str, Column]) -> Mask | None:
+        return None if self.repairs is None else self.repairs.note_rows(rows)
+
+    def ledger(self) -> dict[str, int] | None:
+        """Return the outcomes, and what an audit must know in addition.
+
+        ``holds_rows`` is 1 while a backlog leaves early rows dirty. ``unmatched`` are the filtered events that a lookup has left
+        without a key. Zeros among these are left out, because older programs reject the names.
+        """
+        conditions = {
+            "identified_from": self.aggregation.identified_from,
+            "holds_rows": int(self.aggregation.windows.holds_rows),
+            "unmatched": self.enrichment.unmatched if self.enrichment else 0,
+        }
+        return {**self.aggregation.windows.counts, **{name: value for name, value in conditions.items() if value}}
+
+    def gauges(self) -> Mapping[metrics.MetricSpec, float]:
+        return {metrics.OPEN_WINDOWS: self.aggregation.windows.open_windows}
+
+    @property
+    def newest_ms(self) -> int | None:
+        time = self.aggregation.windows.partition_time
+        return time if time > NO_TIME else None
+
+    def repeat(self, name: str) -> Operator:
+        repeating = RepeatingWindowOperator(self._step, self._context)
+        repeating.name = name
+        repeating.repairs = None
+        repeating.running_repairs = self.repairs
+        return repeating
+
+    def state_bytes(self) -> int:
+        return self.aggregation.state_bytes()
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return a copy of the state."""
@@ -193,8 +238,8 @@ class WindowOperator:
             state[_NEWEST_COPIES] = self._selection.newest_copies.copy()
         if self._previews is not None:
             state |= with_prefix(_PREVIEWS, self._previews.state())
-        if self.join is not None:
-            state |= with_prefix(_LOOKUPS, self.join.state())
+        if self.enrichment is not None:
+            state |= with_prefix(_LOOKUPS, self.enrichment.state())
         return state if self.repairs is None else state | with_prefix(_REPAIRS, self.repairs.state(buffer))
 
     def restore(self, arrays: Arrays) -> None:
@@ -206,16 +251,16 @@ class WindowOperator:
             self._selection.newest_copies = arrays[_NEWEST_COPIES].copy()
         if self._previews is not None:
             self._previews.restore(part_of(_PREVIEWS, arrays), self.aggregation.windows.partition_time)
-        if self.join is not None:
-            self.join.restore(part_of(_LOOKUPS, arrays))
+        if self.enrichment is not None:
+            self.enrichment.restore(part_of(_LOOKUPS, arrays))
 
     def _select(self, flow: Flow) -> tuple[StageBatch, list[Rejection], list[LookupChange]]:
         """Return the batch as the pipeline reads it, its invalid events, and the marks of new versions in it."""
-        if self.join is None:
+        if self.enrichment is None:
             return *self._selection.apply(flow.records, flow.batch), []
-        joined, changes = self.join.apply(flow.records, flow.batch)
+        joined, changes = self.enrichment.apply(flow.records, flow.batch)
         batch, rejections = self._selection.apply(flow.records, joined)
-        self.join.count_unmatched(batch)
+        self.enrichment.count_unmatched(batch)
         return batch, rejections, changes
 
     def _requested_keys(self, flow: Flow) -> dict[int, Sequence[Spans]]:
@@ -247,11 +292,7 @@ class RepeatingWindowOperator(WindowOperator):
     These rows lack the late events. So it asks the running pipeline to repair them again, which also corrects the copies.
     """
 
-    _running_repairs: WindowRepairs | None = None
-
-    def repeat(self, running: WindowRepairs | None) -> None:
-        """Name the repairs of the running pipeline."""
-        self.repairs, self._running_repairs = None, running
+    running_repairs: WindowRepairs | None = None
 
     def process(self, flow: Flow) -> None:
         """Process the next batch without publishing anything: the pipeline has already done that."""
@@ -259,6 +300,6 @@ class RepeatingWindowOperator(WindowOperator):
         self._update_keys_before(flow)
         partition_time = self.aggregation.windows.partition_time
         flow.aggregated = self.aggregation.process_backlog(batch)
-        if self._running_repairs is not None:
-            self._running_repairs.repeat(flow.batch, flow.aggregated, partition_time)
-            self._running_repairs.note_versions(changes)
+        if self.running_repairs is not None:
+            self.running_repairs.repeat(flow.batch, flow.aggregated, partition_time)
+            self.running_repairs.note_versions(changes)

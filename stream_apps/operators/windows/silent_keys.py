@@ -16,6 +16,8 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.alerts.corrections.messages import has_row_rules
 from fluvial.stream_apps.operators.protocol import Follower
+from fluvial.stream_apps.operators.windows.operator import WindowOperator
+from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import TICK_HEADER
 
@@ -28,6 +30,50 @@ def is_closed_by_ticks(plan: TopicPlan, pipeline: PlannedPipeline) -> bool:
     has_readers = pipeline.name in plan.forwards or has_row_rules(plan, pipeline)
     loses_late_events = any(p.time == "key" and p.window.becomes_final and not p.is_repaired for p in plan.pipelines)
     return pipeline.time == "key" and has_readers and pipeline.window.becomes_final and not loses_late_events
+
+
+class SilentKeys:
+    """Finds the ticks for one stage. Call it between batches."""
+
+    def __init__(self, stage: PartitionStage) -> None:
+        self._stage = stage
+        # By pipeline, the time of each key at the last call of `overtaken_ticks`.
+        self._key_times: dict[str, I64] = {}
+
+    def closing_ticks(self, silence_ms: int) -> list[ProducerRecord]:
+        """Return ticks that close the windows of silent keys, if alerts or rollups wait for them (R38)."""
+        newest_record_ms = self._stage.newest_record_ms
+        if self._stage.is_backlog or newest_record_ms is None:
+            return []
+        return [
+            tick
+            for aggregation, readers in self._closed_by_ticks()
+            for tick in closing_ticks(aggregation, readers, newest_record_ms=newest_record_ms, silence_ms=silence_ms)
+        ]
+
+    def overtaken_ticks(self) -> list[ProducerRecord]:
+        """Return ticks for the windows that rollups have not waited for, if their keys have paused since the last call (R50)."""
+        ticks: list[ProducerRecord] = []
+        for aggregation, _ in self._closed_by_ticks():
+            name = aggregation.pipeline.name
+            if name in self._key_times:
+                ticks += overtaken_ticks(aggregation, self._key_times[name])
+            if name in self._stage.plan.forwards:
+                self._key_times[name] = aggregation.windows.keys["time"].copy()
+        return ticks
+
+    def last_ticks(self) -> list[ProducerRecord]:
+        """Return `overtaken_ticks` for the end of a bounded run, when all keys have paused."""
+        self.overtaken_ticks()  # notes the current times, so that no key has advanced at the next call
+        return self.overtaken_ticks()
+
+    def _closed_by_ticks(self) -> list[tuple[Aggregation, list[Follower]]]:
+        return [
+            (branch.head.aggregation, branch.followers)
+            for branch in self._stage.live_branches()
+            if isinstance(branch.head, WindowOperator)
+            and is_closed_by_ticks(self._stage.plan, branch.head.aggregation.pipeline)
+        ]
 
 
 def closing_ticks(

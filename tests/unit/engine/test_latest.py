@@ -28,6 +28,7 @@ from fluvial import (
 )
 from fluvial.correct.replay.latest import LatestReplay
 from fluvial.correct.replay.recompute import WindowRange
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import PipelineError
@@ -196,12 +197,12 @@ def test_backlog_writes_one_row_per_key_at_its_end() -> None:
         assert latest_rows(partition.process(end, len(events))) == []
         if end % 300 == 0:
             partition.restart()
-    held = latest_rows(partition.stage.open_rows())
+    held = latest_rows(partition.stage.flush(Flush(FlushReason.END_OF_RUN)))
     assert len(held) == 40
     assert (
         latest_rows(partition.process(len(events), len(events))) == held == latest_rows(alone.process(len(events), 0))
     )
-    assert partition.stage.held_rows().rows == []
+    assert partition.stage.flush(Flush(FlushReason.END_OF_BACKLOG)).rows == []
 
 
 def test_long_backlog_writes_the_held_rows_when_they_are_overdue() -> None:
@@ -209,8 +210,8 @@ def test_long_backlog_writes_the_held_rows_when_they_are_overdue() -> None:
     partition = Partition(events, LATEST)
     partition.process(500, len(events))
 
-    assert len(latest_rows(partition.stage.overdue_rows(60))) == 40
-    assert latest_rows(partition.stage.overdue_rows(120)) == []
+    assert len(latest_rows(partition.stage.flush(Flush(FlushReason.TIMER, 60)))) == 40
+    assert latest_rows(partition.stage.flush(Flush(FlushReason.TIMER, 120))) == []
 
 
 def test_silence_rule_notices_a_key_without_events() -> None:

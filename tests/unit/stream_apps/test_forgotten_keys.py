@@ -13,6 +13,7 @@ from fluvial.declare.topics import READINGS
 from fluvial.engine import windows as engine
 from fluvial.engine.snapshots import arrays_of
 from fluvial.stream_apps.operators.windows import operator as operators
+from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import _rows
 from fluvial.transport.messages import PlainRecord
@@ -70,7 +71,7 @@ def process(stages: Stages, log: list[PlainRecord], rng: random.Random | None) -
         if rng and rng.random() < 0.3:
             stage = stages.restart(stage)
     rows.sort(key=lambda row: (row["sensor_id"], row["window_start"]))
-    return rows, copies, stage.aggregations["minutes"].key_count
+    return rows, copies, aggregations_of(stage)["minutes"].key_count
 
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
@@ -83,7 +84,7 @@ def test_the_state_does_not_grow_with_keys_that_never_return(window):
         stage.process(fetch(stage, log, end - 48, end))
         sizes.append(state_bytes(stage))
     assert max(sizes[-10:]) <= max(sizes[:10])
-    assert stage.aggregations["minutes"].key_count < 100
+    assert aggregations_of(stage)["minutes"].key_count < 100
 
 
 def test_the_record_keys_of_ticks_are_forgotten_too():
@@ -138,7 +139,7 @@ def test_repairs_find_the_events_of_forgotten_keys(window):
     expected = in_order(declaration, events, until=None)["minutes"]
     assert_same_tables(old_rows(worker.tables()["minutes"]), old_rows(expected))
     assert worker.ledger("minutes")["repaired"] == len(range(0, 300, 7))
-    assert sum(stage.aggregations["minutes"].key_count for stage in worker.stages.values()) < 200
+    assert sum(aggregations_of(stage)["minutes"].key_count for stage in worker.stages.values()) < 200
 
 
 @pytest.mark.parametrize(
@@ -155,4 +156,4 @@ def test_keys_with_a_state_of_their_own_stay(declaration):
     stages = Stages(declaration)
     stage = stages.new(READINGS.name)
     stage.process(fetch(stage, stages.log_of(READINGS.name, [reading(n, n * MINUTE_MS) for n in range(200)])))
-    assert stage.aggregations["minutes"].key_count == 200
+    assert aggregations_of(stage)["minutes"].key_count == 200

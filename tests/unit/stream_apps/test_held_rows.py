@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial import Declaration
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE
@@ -57,12 +58,12 @@ def test_bounded_run_does_not_repeat_the_rows_of_the_end_of_a_backlog():
     stage = STAGES.new(TOPIC)
     stage.process(fetch(stage, log, 0, len(log) - 2), len(log) - 1)
     assert len(summary(stage.process(fetch(stage, log, len(log) - 2, len(log) - 1), len(log) - 1))) == 3
-    assert summary(stage.open_rows()) == [
+    assert summary(stage.flush(Flush(FlushReason.END_OF_RUN))) == [
         ("sensor_minute", "other", 300, 1, False),
         ("sensor_hour", "other", 0, 1, False),
     ]
     stage.process(fetch(stage, log, len(log) - 1), len(log))
-    assert len(summary(stage.open_rows())) == 5
+    assert len(summary(stage.flush(Flush(FlushReason.END_OF_RUN)))) == 5
 
 
 @given(window=st.sampled_from(sorted(WINDOWS.keys() - {"session", "latest"})), data=st.data())

@@ -1,6 +1,5 @@
 """A busy worker processes the live batches of a partition together, and acknowledges each."""
 
-import asyncio
 from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
@@ -8,6 +7,7 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 from faust.types import TP
 
+from fluvial.stream_apps.admission import Admission
 from fluvial.stream_apps.partition_state import PartitionState, wait_for_tasks
 from fluvial.stream_apps.worker import Worker, _BatchOutput
 from fluvial.transport.fetch import FetchedBatch
@@ -21,13 +21,12 @@ def batch(first, end, log_end=0, is_brokers=True):
 async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_a_seek():
     state, acknowledged = PartitionState(Mock(), "id"), []
     worker = Worker.__new__(Worker)
+    metrics = Mock(unfinished=0)
     vars(worker).update(
         app=SimpleNamespace(failure=None),
-        metrics=Mock(unfinished=0),
+        metrics=metrics,
         _states={TP("t", 0): state},
-        _admission=asyncio.Lock(),
-        _batch_finished=asyncio.Event(),
-        _unfinished_bytes=0,
+        _admission=Admission(metrics),
         _process_batch=AsyncMock(return_value=_BatchOutput([])),
         _wake_corrections=Mock(),
         _ensure_publisher=AsyncMock(),
@@ -46,7 +45,7 @@ async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_
     processed = [call.args[1] for call in worker._process_batch.await_args_list]
     assert [(b.first_offset, b.next_offset, b.log_end) for b in processed] == [(0, 3, 9), (3, 9, 0), (5, 9, 0)]
     assert acknowledged == [0, 1, 2, 3, 4]
-    assert (worker.metrics.unfinished, worker._unfinished_bytes, state.waiting) == (0, 0, [])
+    assert (worker.metrics.unfinished, worker._admission.unfinished_bytes, state.waiting) == (0, 0, [])
 
 
 def test_joined_batch_knows_whose_timestamps_its_records_have():

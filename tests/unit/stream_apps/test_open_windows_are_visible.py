@@ -10,6 +10,7 @@ import pytest
 from fluvial import Count, Declaration, Distinct, Hopping, Increase, Mean, Pipeline, Session, Sum, Top, Tumbling
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
 from fluvial.declare.topics import READINGS
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.fingerprints import pipeline_fingerprint
 from fluvial.plan.graph import Catalog
@@ -66,7 +67,9 @@ def test_a_session_that_a_repair_has_merged_into_an_earlier_one_gets_no_rows_of_
     worker.send(readings(30))
     worker.seconds += 20
     assert not any(
-        len(rows["final"]) for s in worker.stages.values() for _, rows in s.overdue_rows(worker.seconds).rows
+        len(rows["final"])
+        for s in worker.stages.values()
+        for _, rows in s.flush(Flush(FlushReason.TIMER, worker.seconds)).rows
     )
     worker.repair()
     assert counts(worker, "visits") == {0: 5}

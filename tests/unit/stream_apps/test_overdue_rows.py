@@ -5,6 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial import Declaration
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.windows import Aggregation
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.verify.oracle.comparison import bits
@@ -30,7 +31,7 @@ def running_stage():
     """Return a stage that has processed the tick at offset 0 and looked for overdue rows at second 0."""
     stage = STAGES.new(TOPIC)
     stage.process(fetch(stage, [tick(START)]))
-    assert stage.overdue_rows(0.0).rows == []
+    assert stage.flush(Flush(FlushReason.TIMER, 0.0)).rows == []
     return stage
 
 
@@ -42,7 +43,9 @@ def test_last_readings_of_a_sensor_get_one_row_in_each_table_after_its_early_int
     stage = running_stage()
     assert stage.process(fetch(stage, [tick(START), *readings(0, 6, 12)], 1)).rows == []
 
-    published = {second: rows for second in range(1, 8_000) if (rows := counts(stage.overdue_rows(second)))}
+    published = {
+        second: rows for second in range(1, 8_000) if (rows := counts(stage.flush(Flush(FlushReason.TIMER, second))))
+    }
 
     assert published == {21: [("sensor_minute", 3)], 301: [("sensor_hour", 3)], 3_601: [("site_day", 3)]}
 
@@ -51,16 +54,16 @@ def test_steady_sensor_gets_no_additional_rows_while_its_events_cause_them():
     stage, log = running_stage(), [tick(START), *readings(*range(59))]
     for second in range(1, 60):
         stage.process(fetch(stage, log, second, second + 1))
-        assert stage.overdue_rows(second).rows == []
+        assert stage.flush(Flush(FlushReason.TIMER, second)).rows == []
 
 
 def test_window_in_the_place_of_a_closed_one_with_the_same_count_is_not_overlooked():
     stage, log = running_stage(), [tick(START), *readings(0), tick(START + 120_000, b"s"), *readings(120)]
     stage.process(fetch(stage, log, 1, 2))
-    assert counts(stage.overdue_rows(30)) == [("sensor_minute", 1)]
+    assert counts(stage.flush(Flush(FlushReason.TIMER, 30))) == [("sensor_minute", 1)]
     stage.process(fetch(stage, log, 2))
 
-    assert counts(stage.overdue_rows(60)) == [("sensor_minute", 1)]
+    assert counts(stage.flush(Flush(FlushReason.TIMER, 60))) == [("sensor_minute", 1)]
 
 
 def test_open_windows_are_published_at_once_after_a_restart():
@@ -69,8 +72,12 @@ def test_open_windows_are_published_at_once_after_a_restart():
 
     restarted = STAGES.restart(stage)
 
-    assert counts(restarted.overdue_rows(0)) == [("sensor_minute", 2), ("sensor_hour", 2), ("site_day", 2)]
-    assert restarted.overdue_rows(10_000).rows == []
+    assert counts(restarted.flush(Flush(FlushReason.TIMER, 0))) == [
+        ("sensor_minute", 2),
+        ("sensor_hour", 2),
+        ("site_day", 2),
+    ]
+    assert restarted.flush(Flush(FlushReason.TIMER, 10_000)).rows == []
 
 
 @pytest.mark.parametrize("window", sorted(WINDOWS.keys() - {"latest"}))

@@ -43,9 +43,8 @@ class Stage:
         self.newest_ms: int | None = None
         self.skipped = 0
         self.next_offset = 0
-        self.aggregations: dict[str, Any] = {}
+        self.gauges = list
         self.repairs = {"p": None}
-        self.join = None
         self.branches: list[Any] = []
         self.outcomes = {"records": 0, "ticks": 0, "aggregated": 0, "duplicates": 0, "late": 0, "dead_lettered": 0}
 

@@ -6,6 +6,7 @@ import pytest
 
 from fluvial import AlertRule, Declaration, Pipeline, Session, Silence, Sum, Threshold, Tumbling
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
+from fluvial.stream_apps.operators.windows.silent_keys import SilentKeys
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.transport.messages import PlainRecord
 from support.engine import to_list
@@ -23,6 +24,7 @@ class Live:
     def __init__(self, *rules, pipelines=(SENSOR_MINUTE, SENSOR_HOUR, SITE_DAY)):
         self.stages = Stages(Declaration(pipelines, alerts=rules))
         self.stage = self.stages.new(TOPIC)
+        self.silent_keys = SilentKeys(self.stage)
         self.now = 0
         self.log, self.alerts, self.ticks = [], [], []
         self.append([tick(START)])
@@ -41,7 +43,7 @@ class Live:
         while self.now < second:
             self.now = min(self.now + (10 if second - self.now <= 600 else 600), second)
             self.append([tick(START + 1000 * self.now)])
-            if ticks := self.stage.closing_ticks(MINUTE_MS) + self.stage.overtaken_ticks():
+            if ticks := self.silent_keys.closing_ticks(MINUTE_MS) + self.silent_keys.overtaken_ticks():
                 self.ticks += [(self.now, one.key, (int(one.headers[0][1]) - START) // 1000) for one in ticks]
                 self.append([PlainRecord(0, 0, one.key, None, one.headers) for one in ticks])
 
@@ -126,7 +128,7 @@ def test_history_without_a_ticker_gets_no_ticks():
     live.send(0)
     live.send(6_000, sensor="other")
 
-    assert live.stage.closing_ticks(MINUTE_MS) == []
+    assert live.silent_keys.closing_ticks(MINUTE_MS) == []
 
 
 @pytest.mark.parametrize(
@@ -193,7 +195,7 @@ def test_bounded_run_leaves_the_windows_open_that_a_rollup_waits_for():
     live.send(9_000 - 86_400, sensor="overtaken")
     live.append([tick(START + 5 * HOUR_MS)])
 
-    assert [one.key for one in live.stage.last_ticks()] == [b"overtaken"]
+    assert [one.key for one in live.silent_keys.last_ticks()] == [b"overtaken"]
 
 
 def test_session_of_a_silent_key_is_closed():

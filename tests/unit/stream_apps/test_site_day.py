@@ -4,6 +4,7 @@ import random
 from dataclasses import replace
 
 from fluvial import Declaration
+from fluvial.stream_apps.operators.windows.in_stage import aggregations_of, awaits_identity, identify_from
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_HOUR, SITE_DAY
 from support.engine import rows_of
 from support.repairs import SteppedWorker
@@ -21,7 +22,7 @@ def readings(minutes):
 
 
 def day_of(stage):
-    aggregation = stage.aggregations["site_day"]
+    aggregation = aggregations_of(stage)["site_day"]
     [row] = rows_of(aggregation.open_rows(aggregation.last_offset))
     return row
 
@@ -60,10 +61,10 @@ def test_rows_equal_those_of_the_released_worker_up_to_where_it_may_have_come():
     released = RELEASED.new(TOPIC)
     released.process(fetch(released, log, 0, 50))
     upgraded = STAGES.restart(released)
-    assert upgraded.awaits_identity
-    upgraded.identify_from(110)
+    assert awaits_identity(upgraded)
+    identify_from(upgraded, 110)
     upgraded = STAGES.restart(upgraded)
-    assert not upgraded.awaits_identity
+    assert not awaits_identity(upgraded)
 
     for stage in (released, upgraded):
         stage.process(fetch(stage, log, 50, 110))

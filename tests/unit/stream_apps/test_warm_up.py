@@ -11,6 +11,7 @@ SCRIPT = """
 import gc, random, sys
 import numpy as np
 from numba.core.registry import CPUDispatcher
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.plan.graph import Catalog
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -44,7 +45,7 @@ records = RecordColumns("iot.readings", 0, np.arange(n), np.full(n, 10**12), rep
 stage, restarted = (PartitionStage(plan, 0, shipped.decoder("iot.readings"),
     limit=DeadLetterLimit(ratio=1.0, run=1000), max_ahead_ms=0) for _ in range(2))
 made = encode_output(stage.process(records), plan, writers, partitions)
-encode_output(stage.open_rows(), plan, writers, partitions)
+encode_output(stage.flush(Flush(FlushReason.END_OF_RUN)), plan, writers, partitions)
 snapshot = stage.state(stage.snapshot_buffer())
 for component in snapshot["components"].values():
     for part in component["arrays"].values():

@@ -13,7 +13,7 @@ from fluvial.plan.descriptions import DIGEST, declaration_digest, describe_pipel
 from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint, rule_fingerprint
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.rebuilds import reader_of
+from fluvial.plan.steps import reader_of
 from fluvial.transport.deployment import Rebuild
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"

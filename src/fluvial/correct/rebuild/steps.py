@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import lineage
-from fluvial.stream_apps.rebuilds import reader_of
+from fluvial.plan.steps import reader_of
 
 
 @dataclass(frozen=True, slots=True)

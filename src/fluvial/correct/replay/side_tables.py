@@ -35,12 +35,12 @@ from fluvial.diagnostics.progress import ReportProgress, no_report
 from fluvial.log.replays import DONE, READING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import EARLIEST, datetime_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
+from fluvial.plan.steps import reader_of
 from fluvial.provision.tables import DDL_SECONDS
 from fluvial.query import QueryTable, describe_table
 from fluvial.query.plan import limited
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.windows.operator import exported_states
-from fluvial.stream_apps.rebuilds import reader_of
 from fluvial.stream_apps.repair.corrections import Correction
 from fluvial.transport.publisher import Publisher
 

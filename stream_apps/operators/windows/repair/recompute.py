@@ -13,6 +13,7 @@ from fluvial.engine.rows import Rows
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_VERSION
+from fluvial.stream_apps.gate import row_codes
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookup.enrichment import MATCHED_SINCE, MATCHED_UNTIL
 from fluvial.stream_apps.operators.selection import Selection
@@ -38,7 +39,6 @@ from fluvial.stream_apps.repair.corrections import Correction
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, TimeRanges, combine, find, hash_keys
 from fluvial.stream_apps.repair.slices import Read, Requests, Seek, SliceReader, StartRange, Surroundings
 from fluvial.stream_apps.repair.versions import Versions, row_groups, upstream_keys
-from fluvial.stream_apps.repair.withheld import row_codes
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.validation import reject_invalid_events, take_batch
 

@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import I64, Column, EventColumns, Mask, RecordColumns, take
+from fluvial.columnar.records import I64, Column, EventColumns, Mask, RecordColumns
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import Table
 from fluvial.engine.session_windows import SessionWindows
@@ -15,6 +15,7 @@ from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, store_table
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_ROW
+from fluvial.stream_apps.gate import OutputGate
 from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.operators.windows.repair import pending
@@ -25,7 +26,6 @@ from fluvial.stream_apps.operators.windows.repair.reach import has_long_memory
 from fluvial.stream_apps.repair.index import TimeIndex, entries_of
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, find, hash_keys
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction, row_groups
-from fluvial.stream_apps.repair.withheld import WithheldRows
 
 # The most entries of one job. There are fewer if their windows need too much memory.
 MOST_ENTRIES_PER_JOB = 50_000
@@ -75,7 +75,7 @@ class Settlement:
     Attributes:
         remaining: the entries that replace them. Their events are still pending.
         unrepairable: the entries whose rows stay as they are.
-        replaced: the `withheld.row_codes` of the rows that were corrected or deleted.
+        replaced: the `gate.row_codes` of the rows that were corrected or deleted.
         is_too_large: the windows did not fit into memory together, and nothing was done.
         baselines: corrected ones, which replace those of the job.
     """
@@ -95,6 +95,7 @@ class WindowRepairs:
         aggregation: Aggregation,
         exported: frozenset[str],
         upstream_partitions: int,
+        gate: OutputGate,
         join: LiveEnrichment | None = None,
         previews: Previews | None = None,
     ) -> None:
@@ -114,7 +115,7 @@ class WindowRepairs:
         self._added: list[Table] = []
         self._added_count = 0
         self._has_waiting_entries = False
-        self._withheld = WithheldRows(self._pipeline.key)
+        self._gate = gate
         # The number of known keys before each batch that brought new ones, and its first offset.
         self._births: list[tuple[int, int]] = []
         self._key_count = 0
@@ -163,32 +164,26 @@ class WindowRepairs:
             entries["events"] = 0
             self._add(entries)
 
-    def note_rows(self, columns: dict[str, Column]) -> dict[str, Column]:
-        """Make the entries due whose keys have new live rows. Return these without the rows that a repair replaces."""
+    def note_rows(self, columns: dict[str, Column]) -> Mask | None:
+        """Make the entries due whose keys have new live rows. Return which of these rows a repair will replace."""
         if not self._has_waiting_entries and not len(self._taken):
-            return columns
+            return None
         keys = hash_keys(key_spans(columns, self._pipeline.key))
         rows, distinct_keys = EventColumns(columns, np.ones(len(keys), np.bool_), ()), np.unique(keys)
-        start, end, is_final = (rows.longs(name).values for name in ("window_start", "window_end", "final"))
+        start, end = (rows.longs(name).values for name in ("window_start", "window_end"))
         is_outdated = np.zeros(len(keys), np.bool_)
         for entries in (self._entries, self._taken):
             woken = np.flatnonzero(find(distinct_keys, entries["key"]) >= 0)
             entries["is_due"][woken] = 1
             corrected = entries[woken]
             is_outdated |= KeyRanges(*(corrected[f] for f in ("key", "first", "reach"))).overlap(keys, start, end - 1)
-        if not is_outdated.any():
-            return columns
-        if len(withheld := np.flatnonzero(is_outdated & (is_final == 1))):
-            self._withheld.add({name: take(column, withheld) for name, column in columns.items()})
-        return {name: take(column, np.flatnonzero(~is_outdated)) for name, column in columns.items()}
+        return is_outdated
 
-    def take_unreplaced_rows(self) -> dict[str, Column] | None:
-        """Return the final rows that `note_rows` has left out, if repairs have ended without replacing them. Publish them."""
-        if not len(self._withheld):
-            return None
+    def repairing_keys(self) -> I64:
+        """Return the hashes of the keys whose repair is due or running."""
         self._merge()
         due = self._entries[self._is_due(self._entries)]
-        return self._withheld.take_except(np.concatenate([due["key"], self._taken["key"]]))
+        return np.concatenate([due["key"], self._taken["key"]])
 
     def _corrected_rows(self, batch: StageBatch) -> Table:
         rows, events = np.flatnonzero(is_correction(batch, self._aggregation.generation)), batch.events
@@ -232,7 +227,7 @@ class WindowRepairs:
             "repaired": self.repaired,
             "repair_pending": self.pending,
             "unrepairable": self.unrepairable,
-            "repair_due": self.due or len(self._withheld),
+            "repair_due": self.due or self._gate.dirty_rows,
         }
         return {name: count for name, count in counts.items() if count}
 
@@ -290,7 +285,7 @@ class WindowRepairs:
             self._former_positions.forget_settled(np.concatenate([self._entries, *self._added]))
         if self._baselines is not None and settlement.baselines:
             self._baselines.add(np.concatenate(settlement.baselines))
-        self._withheld.discard(settlement.replaced, index.end)
+        self._gate.discard(settlement.replaced, index.end)
         if len(self._index.blanks):
             self._index.learn(index)
         if settlement.is_too_large:
@@ -349,7 +344,7 @@ class WindowRepairs:
         return {
             **store_table("pending", entries, buffer),
             **with_prefix("index", self._index.state(buffer)),
-            **with_prefix("withheld", self._withheld.state()),
+            **with_prefix("withheld", self._gate.state()),
             **({} if self._former_positions is None else self._former_positions.state(buffer)),
             **({} if self._baselines is None else self._baselines.state(buffer)),
             "births": np.array(self._births, np.int64).reshape(-1, 2),
@@ -369,7 +364,7 @@ class WindowRepairs:
         self._entries = pending.load_entries(arrays, "pending")
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
         self._index.restore(part_of("index", arrays))
-        self._withheld.restore(part_of("withheld", arrays))
+        self._gate.restore(part_of("withheld", arrays))
         if self._former_positions is not None:
             self._former_positions.restore(arrays)
         self._births = [(count, offset) for count, offset in arrays["births"].tolist()]

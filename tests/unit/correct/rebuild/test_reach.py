@@ -49,9 +49,9 @@ def test_no_published_window_mixes_remaining_events_with_deleted_or_skipped_ones
     horizon = horizon_of(pipeline(window), cut_at(deleted_until))
     starts = np.array(list(window.all_starts(deleted_until - age)))
     ends = window.end_of(starts)
-    assert (horizon.withholds(starts, ends) | (ends <= horizon.skipped_before)).all()
+    assert (horizon.excludes(starts, ends) | (ends <= horizon.skipped_before)).all()
     first = np.array([horizon.complete_from])
-    assert not horizon.withholds(first, window.end_of(first)).any()
+    assert not horizon.excludes(first, window.end_of(first)).any()
     assert window.last_start(horizon.complete_from - 1) <= deleted_until
 
 

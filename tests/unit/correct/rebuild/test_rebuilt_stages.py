@@ -81,7 +81,7 @@ def counts(stage: PartitionStage, output) -> list[tuple[str, int, int, int]]:
     """Return pipeline, minute, count and generation of each published row."""
     return [
         (pipeline.name, start // MINUTE, n, generation)
-        for pipeline, columns in stage.rebuilds.withhold_incomplete(output).rows
+        for pipeline, columns in output.rows
         for start, n, generation in zip(
             *(columns[c].values.tolist() for c in ("window_start", "n", "generation")), strict=True
         )
@@ -111,7 +111,9 @@ def test_windows_before_the_horizon_get_no_rows_and_no_alerts_but_later_history_
     assert stage.required_offset == 12
     output = stage.process(fetch(stage, log, 12))
     assert counts(stage, output) == [("fine", 15, 5, 1)]
-    assert (len(output.alerts), stage.rebuilds.withhold_incomplete(output).alerts) == (1, [])
+    assert output.alerts == []
+    without_horizon = stage_of(stages, fine=rebuild_from(12, 23))
+    assert without_horizon.process(fetch(without_horizon, log, 12)).alerts
     blank = {"sensor_id": "new", "metric": "m", "site": "", "value": 1.0, "unit": None, "sequence": None}
     log += stages.log_of("readings", [blank | {"event_time": minute * MINUTE} for minute in (1, 7)])
     assert counts(stage, stage.process(fetch(stage, log, 23))) == [("fine", 0, 1, 1)]

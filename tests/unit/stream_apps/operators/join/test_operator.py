@@ -16,6 +16,7 @@ from fluvial.producers.ticks import closing_instant
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.copy import repartition
 from fluvial.stream_apps.operators.join import pacing, pending
+from fluvial.stream_apps.operators.join.operator import JoinOperator
 from fluvial.stream_apps.repair import versions
 from fluvial.testing.memory import PARTITIONS
 from fluvial.transport.messages import columns_of
@@ -154,7 +155,9 @@ def test_memory_does_not_grow_with_new_keys():
         minutes = range(10 * step, 10 * step + 10)
         orders, payments = [order(m, m * MINUTE) for m in minutes], [payment(m, m * MINUTE, f"o{m}") for m in minutes]
         send(worker, orders, payments, until=minutes.stop * MINUTE)
-        waiting.append(sum(stage.join.waiting_events for stage in worker.stages.values() if stage.join))
+        waiting.append(
+            sum(join.waiting_events for stage in worker.stages.values() for join in stage.operators_of(JoinOperator))
+        )
     assert waiting[2:] == [2 * 16] * 10
 
 
@@ -232,7 +235,9 @@ class Backfill:
         )
 
     def waiting_events(self):
-        return sum(stage.join.waiting_events for stage in self.worker.stages.values() if stage.join)
+        return sum(
+            join.waiting_events for stage in self.worker.stages.values() for join in stage.operators_of(JoinOperator)
+        )
 
 
 @pytest.fixture

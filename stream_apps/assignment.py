@@ -1,0 +1,103 @@
+"""Restore the partitions that a worker is assigned, from their checkpoints."""
+
+import asyncio
+import logging
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from faust.types import TP
+
+from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.operators.windows.in_stage import awaits_identity, identify_from
+from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.rebuilds import seed_name
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
+from fluvial.stream_apps.tasks.topic_guard import require_same_shape
+from fluvial.stream_apps.worker_metrics import WorkerMetrics
+from fluvial.transport.admin import TopicShape
+from fluvial.transport.app import BatchApp
+from fluvial.transport.reading import LogReader
+
+log = logging.getLogger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class Assignment:
+    """The partitions of one worker.
+
+    Attributes:
+        states: the assigned partitions; `update` changes them.
+        check_stores: is called in a thread before a partition starts without a checkpoint, and raises if it must not.
+    """
+
+    states: dict[TP, PartitionState]
+    app: BatchApp
+    kafka: KafkaSettings
+    factory: StageFactory
+    checkpoints: CheckpointWriter
+    metrics: WorkerMetrics
+    check_stores: Callable[[], None] | None
+
+    async def update(self, tps: frozenset[TP]) -> None:
+        """Drop the partitions that are no longer assigned, and restore the new ones."""
+        for tp, state in list(self.states.items()):
+            if tp in tps and state.topic_id == self._topic_id(tp):
+                self.checkpoints.store.renew(self.checkpoints.id_of(tp))
+            else:
+                del self.states[tp]
+                self.metrics.revoked(tp)
+        new = [tp for tp in tps if tp not in self.states and tp.topic in self.factory.plans]
+        groups = self.checkpoints.store.load_in_groups([self.checkpoints.id_of(tp) for tp in new])
+        lacks_checkpoints = False
+        while group := await asyncio.to_thread(next, groups, None):
+            lacks_checkpoints |= any(snapshot is None for snapshot in group.values())
+            for place in list(group):
+                await self._restore(TP(place.topic, place.partition), group.pop(place))
+        if lacks_checkpoints and self.check_stores is not None:
+            await asyncio.to_thread(self.check_stores)
+        await self._start_identities()
+        for topic in sorted({tp.topic for tp in new}):
+            starts = {tp.partition: self.states[tp].stage.live_offset for tp in new if tp.topic == topic}
+            log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
+
+    async def _restore(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
+        stage = self.factory.new_stage(tp.topic, tp.partition)
+        if snapshot is not None:
+            self._check_identity(tp, snapshot)
+        if stage.rebuilds.lacks_seed(snapshot):
+            seed_id = StateId(seed_name(tp.topic), tp.partition, self.factory.settings.generation)
+            seeds = await asyncio.to_thread(self.checkpoints.store.load, [seed_id])
+            snapshot = stage.rebuilds.with_seed(snapshot, seeds.get(seed_id))
+        if snapshot is not None:
+            for name in await asyncio.to_thread(stage.restore, snapshot):
+                log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
+        is_stored = snapshot is None or snapshot.get("revision", 0) == self.factory.deployment.revision
+        checkpointed = stage.next_offset if is_stored else -1
+        self.states[tp] = PartitionState(
+            stage, self._topic_id(tp), checkpointed=checkpointed, flushed_at=self.checkpoints.clients.clock()
+        )
+        self.metrics.assigned(stage)
+
+    async def _start_identities(self) -> None:
+        """Let pipelines that have got an identity use it after all records whose rows earlier workers may have written."""
+        waiting = {tp: state for tp, state in self.states.items() if awaits_identity(state.stage)}
+        if not waiting:
+            return
+        async with LogReader(self.kafka, {tp.topic for tp in waiting}) as reader:
+            bounds = await reader.bounds(waiting)
+        for tp, state in waiting.items():
+            identify_from(state.stage, bounds[tp][1])
+            # The partition's next owner must not choose another offset.
+            state.checkpointed = -1
+            await self.checkpoints.write(state)
+
+    def _check_identity(self, tp: TP, snapshot: Mapping[str, Any]) -> None:
+        now = TopicShape(self._topic_id(tp), self.factory.partitions[tp.topic])
+        before = TopicShape(snapshot.get("topic_id", ""), snapshot.get("partitions", now.partitions))
+        require_same_shape(tp.topic, before, now, since=f"the checkpoint of its partition {tp.partition}")
+
+    def _topic_id(self, tp: TP) -> str:
+        return self.app.topic_ids.get(tp.topic, "")

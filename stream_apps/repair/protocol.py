@@ -1,0 +1,5 @@
+"""What an operator offers to the repair service."""
+
+from typing import Any
+
+Repairs = Any

@@ -1,0 +1,55 @@
+"""Create the stages of a worker's partitions."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from fluvial.avro.decoder import Decoder
+from fluvial.plan.plans import TopicPlan
+from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.placement import Partitioning
+from fluvial.stream_apps.rebuilds import StageRebuilds
+from fluvial.stream_apps.stage import PartitionStage
+from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.erased import ErasedOffsets
+
+
+@dataclass(frozen=True, slots=True)
+class StageFactory:
+    """What the stages of one worker have in common.
+
+    Attributes:
+        plans: by topic.
+        decoders: by topic.
+        partitions: the partition counts of the source, rekeyed and checkpoint topics.
+        deployment: the recorded rebuilds.
+        key_fields: the field that is the record key, for the topics in which misplaced events are counted.
+        erased_for_rebuilds: the records that rebuilds ignore.
+    """
+
+    settings: WorkerSettings
+    plans: Mapping[str, TopicPlan]
+    decoders: Mapping[str, Decoder]
+    partitions: Mapping[str, int]
+    deployment: DeploymentRecord
+    key_fields: Mapping[str, str] = field(default_factory=dict)
+    erased_for_rebuilds: ErasedOffsets = field(default_factory=dict)
+    lookups: Lookups = field(default_factory=lambda: NO_LOOKUPS)
+
+    def new_stage(self, topic: str, partition: int) -> PartitionStage:
+        """Return a stage with an empty state."""
+        plan = self.plans[topic]
+        key_field = self.key_fields.get(topic)
+        return PartitionStage(
+            plan,
+            partition,
+            self.decoders[topic],
+            limit=DeadLetterLimit(ratio=self.settings.dead_letter_ratio, run=self.settings.dead_letter_run),
+            max_ahead_ms=int(self.settings.max_ahead_seconds * 1000),
+            generation=self.settings.generation,
+            upstream_partitions=plan.upstream_partitions(self.partitions),
+            partitioning=Partitioning(key_field, self.partitions[topic]) if key_field else None,
+            rebuilds=StageRebuilds(plan, partition, self.deployment, self.erased_for_rebuilds),
+            lookups=self.lookups,
+        )
