@@ -13,8 +13,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import concat_columns
-from fluvial.columnar.records import I64, Column, Longs, Mask, take
+from fluvial.columnar.columns import concat_columns, values_of
+from fluvial.columnar.records import I64, Column, Mask, take
 from fluvial.engine.keys import key_spans
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
 from fluvial.stream_apps.repair.ranges import combine, hash_keys
@@ -23,7 +23,7 @@ from fluvial.transport.deployment import Horizon
 
 def row_codes(key: tuple[str, ...], rows: Mapping[str, Column]) -> I64:
     """Return a hash of the key and the window of each row."""
-    return combine(hash_keys(key_spans(rows, key)), _values(rows, "window_start"))
+    return combine(hash_keys(key_spans(rows, key)), values_of(rows, "window_start"))
 
 
 class OutputGate:
@@ -44,13 +44,13 @@ class OutputGate:
 
         ``is_outdated`` marks the rows that a repair will replace.
         """
-        starts = _values(rows, "window_start")
+        starts = values_of(rows, "window_start")
         is_blocked = np.zeros(len(starts), np.bool_)
         if self._horizon is not None:
-            is_blocked |= self._horizon.excludes(starts, _values(rows, "window_end"))
+            is_blocked |= self._horizon.excludes(starts, values_of(rows, "window_end"))
         if is_outdated is not None:
             is_blocked |= is_outdated
-            if len(final := np.flatnonzero(is_outdated & (_values(rows, "final") == 1))):
+            if len(final := np.flatnonzero(is_outdated & (values_of(rows, "final") == 1))):
                 self._add({name: take(column, final) for name, column in rows.items()})
         if is_blocked.all():
             return None
@@ -70,7 +70,7 @@ class OutputGate:
     def discard(self, codes: I64, before_offset: int) -> None:
         """Forget the rows with these `row_codes` that are older than a repair."""
         if self._rows:
-            is_older = _values(self._rows, "source_offset") < before_offset
+            is_older = values_of(self._rows, "source_offset") < before_offset
             self._take(is_older & np.isin(row_codes(self._key, self._rows), codes))
 
     def flush(self, repairing_keys: I64) -> dict[str, Column] | None:
@@ -93,9 +93,3 @@ class OutputGate:
         remaining = np.flatnonzero(~is_taken)
         self._rows = {name: take(column, remaining) for name, column in rows.items()} if len(remaining) else {}
         return {name: take(column, np.flatnonzero(is_taken)) for name, column in rows.items()}
-
-
-def _values(rows: Mapping[str, Column], name: str) -> I64:
-    column = rows[name]
-    assert isinstance(column, Longs)
-    return column.values

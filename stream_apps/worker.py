@@ -33,7 +33,8 @@ from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
-from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder
+from fluvial.stream_apps.repair.corrections import CorrectionEncoder
+from fluvial.stream_apps.repair.protocol import Correction
 from fluvial.stream_apps.repair.service import RepairHost, RepairLog, RepairService
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory

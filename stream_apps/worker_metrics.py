@@ -12,7 +12,7 @@ from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.repair.corrections import Correction
+from fluvial.stream_apps.repair.protocol import Correction
 from fluvial.stream_apps.stage import PartitionStage
 
 # Outcomes of records in the ledger, and the label values of the metric.

@@ -1,1 +1,1 @@
-"""Repair: recomputes the rows that late events and corrected upstream rows have made outdated (rules R90 to R97)."""
+"""Repair: recomputes outdated results of any operator from the log (rules R90 to R97). Start reading at `protocol`."""

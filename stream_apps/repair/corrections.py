@@ -1,13 +1,12 @@
-"""Corrected rows, and the records that carry them to the result topic and to the pipelines that read it."""
+"""Encode the records that carry corrections to the result topic and to the pipelines that read it."""
 
 from collections.abc import Iterator, Mapping, Set
 from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.aggregates.named import state_column
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import I64, Column, Longs, Mask, take
+from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.records import I64, Column, Mask, take
 from fluvial.engine.keys import record_keys
 from fluvial.engine.windows import StageBatch
 from fluvial.log.versions import version_of
@@ -24,51 +23,13 @@ from fluvial.stream_apps.encoding import (
 )
 from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
 from fluvial.stream_apps.operators.copy.repartition import copy_events, copy_previews, rows_as_events
+from fluvial.stream_apps.repair.protocol import Correction, EventCorrection
 from fluvial.stream_apps.repair.versions import RETRACTION
 from fluvial.stream_apps.validation import take_batch
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import ProducerRecord
 
 Encoded = EncodedColumns | EncodedRecords
-
-
-@dataclass(frozen=True, slots=True)
-class Correction:
-    """Rows that replace those in a pipeline's table.
-
-    Attributes:
-        pipeline: the pipeline.
-        rows: the columns of its result schema, and the states that rollups merge.
-        deleted: key, window, generation, source partition and source offset of the rows that must no longer exist.
-    """
-
-    pipeline: PlannedPipeline
-    rows: Mapping[str, Column]
-    deleted: Mapping[str, Column]
-
-    @property
-    def result_rows(self) -> dict[str, Column]:
-        """The rows without states."""
-        return without_states(self.pipeline, self.rows)
-
-
-@dataclass(frozen=True, slots=True)
-class JoinCorrection:
-    """New versions of joined events.
-
-    Attributes:
-        rekey: what copies them.
-        events: numbered by their offsets, with ``source_partition`` and ``source_offset`` as rows have them.
-    """
-
-    rekey: PlannedRekey
-    events: StageBatch
-
-
-def without_states(pipeline: PlannedPipeline, rows: Mapping[str, Column]) -> dict[str, Column]:
-    """Return the columns of the result schema."""
-    states = set(map(state_column, pipeline.named_aggregates))
-    return {name: column for name, column in rows.items() if name not in states}
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,7 +50,7 @@ class CorrectionEncoder:
     deployment: DeploymentRecord
     sends_previews: bool = False
 
-    def encode(self, correction: Correction | JoinCorrection) -> list[Encoded]:
+    def encode(self, correction: Correction | EventCorrection) -> list[Encoded]:
         """Return all records of a correction."""
         rows = self.encode_rows(correction) if isinstance(correction, Correction) else ()
         return [*rows, *self.encode_copies(correction)]
@@ -98,7 +59,7 @@ class CorrectionEncoder:
         """Return the records that make the worker correct its alerts. Publish them after Kafka has acknowledged the rows."""
         pipeline, requests = correction.pipeline, []
         generation = self.deployment.generation(pipeline.name)
-        final = np.flatnonzero(_values(correction.rows, "final"))
+        final = np.flatnonzero(values_of(correction.rows, "final"))
         final_rows = {name: take(correction.rows[name], final) for name in (*pipeline.key, "window_start")}
         for rows in (final_rows, correction.deleted):
             if len(rows["window_start"]):
@@ -114,14 +75,11 @@ class CorrectionEncoder:
         if len(correction.deleted["window_start"]):
             yield encode_deletions(pipeline, encoder, correction.deleted)
 
-    def encode_copies(self, correction: Correction | JoinCorrection) -> Iterator[Encoded]:
-        """Yield new versions of the final rows or joined events, and retractions, for each topic with copies of them (R95)."""
-        if isinstance(correction, JoinCorrection):
-            rekey, events = correction.rekey, correction.events
-            assert rekey.join is not None
-            assert rekey.selection is not None
-            constant = set(rekey.join.left_names) - {rekey.selection.explode}
-            yield from self._encode_versions(rekey, events, np.ones(len(events), np.bool_), constant)
+    def encode_copies(self, correction: Correction | EventCorrection) -> Iterator[Encoded]:
+        """Yield new versions of the final rows or events, and retractions, for each topic with copies of them (R95)."""
+        if isinstance(correction, EventCorrection):
+            is_copied = np.ones(len(correction.events), np.bool_)
+            yield from self._encode_versions(correction.rekey, correction.events, is_copied, correction.constant_fields)
             return
         pipeline = correction.pipeline
         for rekey in self.plan.forwards.get(pipeline.name, ()):
@@ -133,10 +91,10 @@ class CorrectionEncoder:
                 yield from self._encode_previews(rekey, correction)
 
     def _encode_previews(self, rekey: PlannedRekey, correction: Correction) -> Iterator[Encoded]:
-        if len(early := np.flatnonzero(_values(correction.rows, "final") == 0)):
+        if len(early := np.flatnonzero(values_of(correction.rows, "final") == 0)):
             rows = {name: take(column, early) for name, column in correction.rows.items()}
             partition, generation = (
-                int(_values(rows, "source_partition")[0]),
+                int(values_of(rows, "source_partition")[0]),
                 self.deployment.generation(reader_of(rekey)),
             )
             copies = copy_previews(rekey, correction.pipeline, rows, partition, generation)
@@ -144,12 +102,12 @@ class CorrectionEncoder:
             yield EncodedColumns(rekey.topic, record_keys(copies, rekey.key), values)
 
     def _encode_versions(
-        self, rekey: PlannedRekey, rows: StageBatch, is_copied: Mask, constant: Set[str | None]
+        self, rekey: PlannedRekey, rows: StageBatch, is_copied: Mask, constant: Set[str]
     ) -> Iterator[Encoded]:
         """Yield the copies of some rows, and retractions. ``constant`` are the fields that all versions of a row share."""
         generation = self.deployment.generation(reader_of(rekey))
         copies, _ = copy_events(rekey, take_batch(rows, np.flatnonzero(is_copied)), rekey.event_time, 0, generation)
-        numbers = _values(copies, "upstream_offset")
+        numbers = values_of(copies, "upstream_offset")
         if len(numbers):
             copies |= _origin(rows, numbers)
             values = self.writers.encoders[rekey.topic].encode(copies)
@@ -171,21 +129,15 @@ class CorrectionEncoder:
         known["upstream_generation"] = longs(np.full(count, generation))
         values = encode_with_blanks(self.writers.encoders[rekey.topic], known)
         partitions = range(self.partitions[rekey.topic])
-        records = [ProducerRecord(None, value, partition=p) for value in values.tolist() for p in partitions]
+        records = [ProducerRecord(None, value, partition=number) for value in values.tolist() for number in partitions]
         return EncodedRecords(rekey.topic, records)
 
 
 def _as_events(pipeline: PlannedPipeline, rows: Mapping[str, Column]) -> StageBatch:
     """Return rows with their versions. Their offsets number them, so that the index of a copy numbers the row's items."""
-    versions = version_of(_values(rows, "generation"), _values(rows, "source_offset"))
+    versions = version_of(values_of(rows, "generation"), values_of(rows, "source_offset"))
     return rows_as_events(pipeline.key, rows, np.arange(len(versions)), longs(versions))
 
 
 def _origin(rows: StageBatch, numbers: I64) -> dict[str, Column]:
     return {f"upstream_{name}": take(rows.events.longs(f"source_{name}"), numbers) for name in ("partition", "offset")}
-
-
-def _values(columns: Mapping[str, Column], name: str) -> I64:
-    column = columns[name]
-    assert isinstance(column, Longs)
-    return column.values

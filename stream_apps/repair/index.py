@@ -1,6 +1,7 @@
-"""The index of a partition: which offsets have events of which times. It lets a repair read only slices of the log.
+"""The index of a partition: which offsets have events of which times. It lets a repair read only parts of the log.
 
-An entry may cover more offsets and times than it has events, but never fewer.
+A *slice* is a range of offsets and a range of event time. It may cover more of both than it has events, but never fewer. If the
+offsets 0 to 99 have events from 12:00 to 12:01 and a late one of 09:00, they get two slices, and a repair of 10:00 skips them.
 """
 
 from collections.abc import Iterator, Mapping
@@ -17,41 +18,42 @@ from fluvial.stream_apps.repair.ranges import ENDLESS, pairs
 
 # The offsets from `begin` up to `end` have events from the time `first` through `last`.
 SLICE = fields("begin end first last")
-# Offsets without entries, whose events are not after `last`. `is_unread`: the pipeline has not processed them either.
+# Offsets without slices, whose events are not after `last`. `is_unread`: the pipeline has not processed them either.
 BLANK = fields("begin end last is_unread")
 
-# Times that are less than about a minute apart belong to one entry.
+# Times that are less than about a minute apart belong to one slice.
 GRAIN_BITS = 16
 GRAIN_MS = 1 << GRAIN_BITS
 SLICE_EVENTS = 8_192
-# Late events and broken clocks get entries of their own, so that the times in between do not seem to be there.
-MOST_ENTRIES_PER_SLICE = 32
-# Then old entries are merged, until each covers about 1 / `SLICES_PER_AGE` of the offsets since.
-MOST_ENTRIES = 8_192
+# Late events and broken clocks get slices of their own, so that the times in between do not seem to be there.
+MOST_TIME_RANGES = 32
+# Beyond this number, old slices are merged, until each covers about 1 / `SLICES_PER_AGE` of the offsets since.
+MOST_SLICES = 8_192
 SLICES_PER_AGE = 128
 # Markers of transactions leave gaps of a few offsets.
 HARMLESS_GAP = 16
 MOST_BLANKS = 256
 
-Entry = tuple[int, int, int, int]
+# The fields of `SLICE`.
+Slice = tuple[int, int, int, int]
 
 
-def entries_of(batch: StageBatch, event_time: str) -> list[Entry]:
-    """Return the entries of a batch. All pipelines of a topic share this work."""
+def slices_of(batch: StageBatch, event_time: str) -> list[Slice]:
+    """Return the slices that cover the events of a batch. All pipelines of a topic share this work."""
     if ("index", event_time) not in batch.shared:
         offsets, times = batch.offset, batch.events.longs(event_time).values
         if batch.kind.any():
             offsets, times = offsets[batch.events.ok], times[batch.events.ok]
         batch.shared["index", event_time] = [
-            entry
+            part
             for at in range(0, len(times), SLICE_EVENTS)
-            for entry in _entries_of_slice(offsets[at : at + SLICE_EVENTS], times[at : at + SLICE_EVENTS])
+            for part in _split_at_time_gaps(offsets[at : at + SLICE_EVENTS], times[at : at + SLICE_EVENTS])
         ]
-    entries: list[Entry] = batch.shared["index", event_time]
-    return entries
+    slices: list[Slice] = batch.shared["index", event_time]
+    return slices
 
 
-def _entries_of_slice(offsets: I64, times: I64) -> Iterator[Entry]:
+def _split_at_time_gaps(offsets: I64, times: I64) -> Iterator[Slice]:
     begin, end, first, last = int(offsets[0]), int(offsets[-1]) + 1, int(times.min()), int(times.max())
     if last - first <= 2 * GRAIN_MS:
         yield begin, end, first, last
@@ -60,16 +62,16 @@ def _entries_of_slice(offsets: I64, times: I64) -> Iterator[Entry]:
     grains = np.unique(np.append(grains[:-1][grains[:-1] != grains[1:]], grains[-1]))
     gaps = np.diff(grains)
     cuts = np.flatnonzero(gaps > 1)
-    cuts = np.sort(cuts[np.argsort(-gaps[cuts], kind="stable")[: MOST_ENTRIES_PER_SLICE - 1]])
+    cuts = np.sort(cuts[np.argsort(-gaps[cuts], kind="stable")[: MOST_TIME_RANGES - 1]])
     firsts, lasts = grains[cuts + 1] << GRAIN_BITS, (grains[cuts] + 1 << GRAIN_BITS) - 1
     for run_first, run_last in zip([first, *firsts.tolist()], [*lasts.tolist(), last], strict=True):
         yield begin, end, run_first, run_last
 
 
 class TimeIndex:
-    """The entries of the offsets before ``end``, and the ``blanks`` between them.
+    """The slices of the offsets before ``end``, and the ``blanks`` between them.
 
-    From the offset ``unread_from`` on, entries can have events of keys that the pipeline has only met later.
+    From the offset ``unread_from`` on, slices can have events of keys that the pipeline has only met later.
     """
 
     def __init__(self) -> None:
@@ -77,11 +79,11 @@ class TimeIndex:
         self.blanks = np.zeros(0, BLANK)
         self._slices = np.zeros(0, SLICE)
         # Appending to an array would copy it for each batch.
-        self._newest: list[Entry] = []
+        self._newest: list[Slice] = []
 
     @property
     def slices(self) -> Table:
-        """The entries, `SLICE` each. The array is replaced, never changed."""
+        """The slices, `SLICE` each. The array is replaced, never changed."""
         if self._newest:
             self._slices, self._newest = np.concatenate([self._slices, np.array(self._newest, SLICE)]), []
         return self._slices
@@ -95,19 +97,20 @@ class TimeIndex:
             self.blanks = np.append(np.array([merged], BLANK), self.blanks[2:])
         self.end = end
 
-    def add(self, entries: list[Entry]) -> None:
-        """Add entries."""
-        if len(entries) == 1 and self._newest:
-            (begin, end, first, last), new = self._newest[-1], entries[0]
-            first, last = min(first, new[2]), max(last, new[3])
-            if end <= new[0] and new[1] - begin <= SLICE_EVENTS and last - first <= GRAIN_MS:
-                self._newest[-1] = begin, new[1], first, last
+    def add(self, slices: list[Slice]) -> None:
+        """Add slices. A single one extends the newest if both together are small, so that small batches do not fill the index."""
+        if len(slices) == 1 and self._newest:
+            begin, end, first, last = self._newest[-1]
+            new_begin, new_end, new_first, new_last = slices[0]
+            first, last = min(first, new_first), max(last, new_last)
+            if end <= new_begin and new_end - begin <= SLICE_EVENTS and last - first <= GRAIN_MS:
+                self._newest[-1] = begin, new_end, first, last
                 return
-        self._newest += entries
-        self._limit_entries()
+        self._newest += slices
+        self._limit_slices()
 
-    def _limit_entries(self) -> None:
-        if len(self._slices) + len(self._newest) > MOST_ENTRIES:
+    def _limit_slices(self) -> None:
+        if len(self._slices) + len(self._newest) > MOST_SLICES:
             self._slices = _merge_old(self.slices, self.end)
 
     def copy(self) -> "TimeIndex":
@@ -122,7 +125,7 @@ class TimeIndex:
         self.unread_from = min(self.unread_from, earlier.unread_from)
         later = self.slices[self.slices["end"] > earlier.end]
         self._slices = np.concatenate([earlier.slices, later])
-        self._limit_entries()
+        self._limit_slices()
         self.blanks = np.concatenate([earlier.blanks, self.blanks[self.blanks["end"] > earlier.end]])
 
     def state(self, buffer: SnapshotBuffer) -> State:
@@ -141,14 +144,14 @@ class TimeIndex:
 
 
 def _merge_old(slices: Table, end: int) -> Table:
-    """Return about half of `MOST_ENTRIES`: neighbouring slices are combined, and only the widest gaps in time remain."""
+    """Return about half of `MOST_SLICES`: neighbouring slices are combined, and only the widest gaps in time remain."""
     level = np.log2(np.maximum((end - slices["begin"]) // SLICES_PER_AGE, 1)).astype(np.int64) + 1
     group = np.unique(slices["begin"] >> level << level, return_inverse=True)[1]
     order = np.lexsort((slices["first"], group))
     slices, group = slices[order], group[order]
     reached = np.maximum.accumulate(pairs(group, slices["last"])).imag
     gaps = np.where(group[1:] == group[:-1], slices["first"][1:] - reached[:-1], np.inf)
-    cuts = np.argsort(-gaps, kind="stable")[: MOST_ENTRIES // 2]
+    cuts = np.argsort(-gaps, kind="stable")[: MOST_SLICES // 2]
     starts = np.concatenate([[0], np.sort(cuts[gaps[cuts] > GRAIN_MS]) + 1])
     merged = np.zeros(len(starts), SLICE)
     for name, reduce in (("begin", np.minimum), ("end", np.maximum), ("first", np.minimum), ("last", np.maximum)):

@@ -44,7 +44,14 @@ def find(ascending: I64, values: I64) -> I64:
 
 
 class KeyTimes:
-    """Instants of keys, each with a value; by default the instant itself."""
+    """Instants of keys, each with a value; by default the instant itself.
+
+    >>> instants = KeyTimes(keys=np.array([7, 7, 8]), times=np.array([10, 30, 20]))
+    >>> instants.greatest_through(np.array([7, 7]), np.array([29, 30]))
+    array([10, 30])
+    >>> instants.least_after(np.array([7, 8]), np.array([10, 10]))
+    array([30, 20])
+    """
 
     def __init__(self, keys: I64, times: I64, values: I64 | None = None) -> None:
         self._keys, groups = np.unique(keys, return_inverse=True)
@@ -72,7 +79,12 @@ class KeyTimes:
 
 
 class KeyRanges:
-    """Time ranges of keys, which include both ``firsts`` and ``lasts``."""
+    """Time ranges of keys, which include both ``firsts`` and ``lasts``.
+
+    >>> ranges = KeyRanges(keys=np.array([7]), firsts=np.array([10]), lasts=np.array([20]))
+    >>> ranges.contain(np.array([7, 7, 8]), np.array([20, 21, 15])).tolist()
+    [True, False, False]
+    """
 
     def __init__(self, keys: I64, firsts: I64, lasts: I64) -> None:
         self._lasts = KeyTimes(keys, firsts, lasts)

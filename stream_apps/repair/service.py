@@ -10,13 +10,13 @@ from typing import Any, Protocol
 
 from fluvial.columnar.records import RecordColumns, before_offset
 from fluvial.diagnostics import failpoints
+from fluvial.engine.layout import Table
 from fluvial.errors import FluvialError, PublishError
 from fluvial.parsing.timestamps import readable_utc
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.stream_apps.operators.windows.repair.state import Settlement
-from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
-from fluvial.stream_apps.repair.jobs import AnyJob, start_recomputation
-from fluvial.stream_apps.repair.slices import Offsets, Read, Surroundings
+from fluvial.stream_apps.repair.corrections import CorrectionEncoder, Encoded
+from fluvial.stream_apps.repair.protocol import Correction, Job, Outcome
+from fluvial.stream_apps.repair.slices import Offsets, Read, Surroundings, resume
 from fluvial.stream_apps.stage import PartitionStage
 
 log = logging.getLogger(__name__)
@@ -24,7 +24,7 @@ log = logging.getLogger(__name__)
 # Late events are collected between two rounds of a pipeline, for as long as the last one took, within these limits.
 LEAST_PAUSE_SECONDS = 1.0
 MOST_PAUSE_SECONDS = 10.0
-# Each may take `recompute.MOST_STATE_BYTES`.
+# Limits memory: an operator only limits that of one job.
 MOST_JOBS = 3
 RETRY_SECONDS = 10.0
 # While live processing has a backlog, repairs get this share of the time.
@@ -41,7 +41,7 @@ class RepairLog(Protocol):
     """Where repairs read. Its methods may run concurrently, and raise a `FluvialError` if a server does not answer."""
 
     async def surroundings(self, pipeline: PlannedPipeline, partition: int) -> Surroundings:
-        """Return the current ones."""
+        """Return which offsets can be read now, which are erased, and what replays have written."""
 
     async def seek(self, topic: str, partition: int, timestamp_ms: int) -> int:
         """Return the greatest offset before which all records are known to be older than a timestamp."""
@@ -83,7 +83,7 @@ class RepairHost:
 
 
 class RepairService:
-    """An async context manager. ``jobs`` is the number of finished jobs.
+    """Runs the jobs of all assigned partitions, as an async context manager. ``jobs`` is the number of finished jobs.
 
     Each pipeline does one job at a time. The jobs of different pipelines take turns at one thread, batch by batch, so that an
     expensive one does not hold up the others.
@@ -180,29 +180,34 @@ class RepairService:
                 job = await asyncio.to_thread(repairs.take_job)
             if job is None or not self._is_assigned(partition):
                 return
-            # After the job was taken: a replay that starts later has all of its events.
-            surroundings = await self._source.surroundings(job.pipeline, job.partition)
-            recomputation = start_recomputation(job, stage, surroundings)
-            requests = recomputation.requests()
-            while (request := await self._compute(name, next, requests, None)) is not None:
-                if not isinstance(request, Read):
-                    request.offset = await self._source.seek(stage.plan.topic, job.partition, request.timestamp_ms)
-                elif not await self._read(name, partition, request):
-                    return
+            if (outcome := await self._recompute(name, partition, job)) is None:
+                return
             encoder, corrected_rows = self._host.encoder(stage), []
-            for correction in recomputation.corrections:
+            for correction in outcome.corrections:
                 await self._host.publish(await self._compute(name, encoder.encode, correction))
                 if isinstance(correction, Correction):
-                    await self._host.publish(encoder.encode_alert_requests(correction, job.partition))
+                    await self._host.publish(encoder.encode_alert_requests(correction, stage.partition))
                     corrected_rows.append(correction)
             failpoints.hit("worker.between-repair-and-settle")
-            settlement = recomputation.settlement()
             async with partition.lock:
-                repairs.settle(job.index, settlement)
+                repairs.settle(job, outcome)
                 partition.has_new_repairs = True
                 self._host.settled(stage, corrected_rows)
             self.jobs += 1
-            _report_unrepairable(job, settlement)
+            _report_unrepairable(job, stage.partition, outcome.unrepairable)
+
+    async def _recompute(self, name: str, partition: AssignedPartition, job: Job) -> Outcome | None:
+        """Return the outcome of a job; None if the partition was revoked meanwhile."""
+        stage = partition.stage
+        # After the job was taken: a replay that starts later has all of its events.
+        surroundings = await self._source.surroundings(job.pipeline, stage.partition)
+        requests = stage.repairs[name].recompute(job, stage, surroundings)
+        while not isinstance(step := await self._compute(name, resume, requests), Outcome):
+            if not isinstance(step, Read):
+                step.offset = await self._source.seek(stage.plan.topic, stage.partition, step.timestamp_ms)
+            elif not await self._read(name, partition, step):
+                return None
+        return step
 
     async def _read(self, name: str, partition: AssignedPartition, request: Read) -> bool:
         """Carry out a request; return False if the partition was revoked meanwhile."""
@@ -236,14 +241,13 @@ class RepairService:
         return any(other is partition for other in self._host.partitions())
 
 
-def _report_unrepairable(job: AnyJob, settlement: Settlement) -> None:
-    entries = settlement.unrepairable
+def _report_unrepairable(job: Job, partition: int, entries: Table) -> None:
     if len(entries):
         log.warning(
             "%s[%d]: %s cannot repair rows from %s to %s: the log no longer has all their events, or these are in several "
             "partitions; use %s",
             job.pipeline.source,
-            job.partition,
+            partition,
             job.pipeline.name,
             readable_utc(int(entries["first"].min())),
             readable_utc(int(max(entries["first"].max(), entries["last"].max()))),

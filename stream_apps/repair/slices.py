@@ -1,21 +1,24 @@
 """Read the events of some times from the log, with the help of the index.
 
-Nothing here does I/O. Generators yield requests, which the service or `fluvial.testing.run` carries out before they continue.
+Nothing here does I/O. Generators yield requests, which `service` or `offline` carries out before they continue.
 """
 
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
 from fluvial.columnar.records import I64, Mask, RecordColumns
 from fluvial.engine.layout import Table
 from fluvial.engine.windows import StageBatch
-from fluvial.stream_apps.repair.index import BLANK, TimeIndex, entries_of
+from fluvial.stream_apps.repair.index import BLANK, TimeIndex, slices_of
 from fluvial.stream_apps.repair.ranges import ENDLESS, TimeRanges, find
-from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.validation import take_batch
 from fluvial.transport.erased import select_records
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.stage import PartitionStage
 
 # Reading this many records that are not needed takes about as long as another request.
 BRIDGED_OFFSETS = 4_096
@@ -68,17 +71,27 @@ class Seek:
     offset: int = 0
 
 
-Requests = Generator[Read | Seek, None, None]
+_Result = TypeVar("_Result")
+Requests = Generator[Read | Seek, None, _Result]
+
+
+def resume(requests: Requests[_Result]) -> Read | Seek | _Result:
+    """Return the next request, or at the end the result."""
+    try:
+        return next(requests)
+    except StopIteration as end:
+        result: _Result = end.value
+        return result
 
 
 class SliceReader:
     """Reads events by their time, and knows which ones are deleted. It fills the blanks of ``index`` where it needs to."""
 
-    def __init__(self, stage: PartitionStage, index: TimeIndex, available: Sequence[Offsets], erased: I64) -> None:
+    def __init__(self, stage: "PartitionStage", index: TimeIndex, surroundings: Surroundings) -> None:
         self._stage = stage
         self._index = index
-        self._available = available
-        self._erased = erased
+        self._available = surroundings.available
+        self._erased = surroundings.erased
 
     def time_bounds(self) -> tuple[int, int]:
         """Return times before and after which no event can be read."""
@@ -91,7 +104,7 @@ class SliceReader:
 
     def read(
         self, firsts: I64, lasts: I64, first_offset: int, consume: Callable[[RecordColumns, StageBatch], bool]
-    ) -> Requests:
+    ) -> Requests[None]:
         """Pass the valid events in some time ranges to ``consume``, from about an offset on, until it returns False."""
         yield from self.fill_blanks(int(firsts.min()))
         first_offset = min(first_offset, self._index.unread_from)
@@ -105,13 +118,17 @@ class SliceReader:
             return not len(rows) or consume(records, batch if len(rows) == len(batch) else take_batch(batch, rows))
 
         yield Read(
-            [part for begin, end in _joined(slices) for part in self._available_parts(begin, end)], consume_events
+            [part for begin, end in _covering_offsets(slices) for part in self._available_parts(begin, end)],
+            consume_events,
         )
 
-    def lacks_events(self, firsts: I64, lasts: I64, first_offsets: I64, complete_after: I64 | int = 0) -> Mask:
-        """Return which time ranges, after `fill_blanks`, may have deleted events of a key that was first seen at an offset.
+    def lacks_events(
+        self, firsts: I64, lasts: I64, first_offsets: I64 | int = 0, complete_after: I64 | int = 0
+    ) -> Mask:
+        """Return which time ranges may have events that the log no longer has. Call `fill_blanks` first.
 
-        A range is known to need no records before its offset in ``complete_after``.
+        ``first_offsets``: where the key of each range was first seen. If the offsets before 50 are deleted, a key that first
+        came at 70 has lost nothing. ``complete_after``: an offset before which each range is known to need no records.
         """
         lacks = np.zeros(len(firsts), np.bool_)
         slices, blanks = self._deleted(self._index.slices), self._deleted(self._index.blanks)
@@ -122,8 +139,11 @@ class SliceReader:
             lacks |= (firsts <= last) & ((first_offsets < end) | bool(is_unread)) & (begin >= complete_after)
         return lacks
 
-    def fill_blanks(self, first_time: int) -> Requests:
-        """Index what the blanks may have of this time or later. Broker timestamps show what they cannot have."""
+    def fill_blanks(self, first_time: int) -> Requests[None]:
+        """Index the parts of the blanks that may have events of this time or later.
+
+        If events may be an hour ahead of their broker timestamp, a repair from 10:00 on skips the records before 09:00.
+        """
         blanks = self._index.blanks
         if not (blanks["last"] >= first_time).any():
             return
@@ -134,27 +154,29 @@ class SliceReader:
             cut = min(max(seek.offset, begin), end) if last >= first_time else end
             if cut > begin:
                 remaining.append((begin, cut, min(last, first_time - 1), is_unread))
-            for part in self._available_parts(cut, end):
-                if part[0] > cut:
-                    remaining.append((cut, part[0], last, is_unread))
-                unindexed.append(part)
-                cut = part[1]
+            for part_begin, part_end in self._available_parts(cut, end):
+                if part_begin > cut:
+                    remaining.append((cut, part_begin, last, is_unread))
+                unindexed.append((part_begin, part_end))
+                cut = part_end
             if cut < end:
                 remaining.append((cut, end, last, is_unread))
 
         def add_to_index(records: RecordColumns) -> bool:
-            entries = entries_of(self._validate(records)[1], self._stage.plan.event_time)
-            self._index.add(entries)
-            if entries and ((unread["begin"] < entries[-1][1]) & (unread["end"] > entries[0][0])).any():
-                self._index.unread_from = min(self._index.unread_from, entries[0][0])
+            if slices := slices_of(self._validate(records)[1], self._stage.plan.event_time):
+                self._index.add(slices)
+                first_begin, _, _, _ = slices[0]
+                _, last_end, _, _ = slices[-1]
+                if ((unread["begin"] < last_end) & (unread["end"] > first_begin)).any():
+                    self._index.unread_from = min(self._index.unread_from, first_begin)
             return True
 
         yield Read(unindexed, add_to_index)
         self._index.blanks = np.array(remaining, BLANK)
         yield from self._date_deleted_blanks()
 
-    def _date_deleted_blanks(self) -> Requests:
-        """Limit their times by the next record that remains. Otherwise one very old event would make all times seem lost."""
+    def _date_deleted_blanks(self) -> Requests[None]:
+        """Bound the event times of deleted blanks by the timestamp of the next record. Otherwise all times would seem lost."""
         blanks, timestamps = self._index.blanks, list[int]()
 
         def note_timestamp(records: RecordColumns) -> bool:
@@ -177,16 +199,16 @@ class SliceReader:
         parts = [(max(begin, first), min(end, after)) for first, after in self._available]
         return [(first, after) for first, after in parts if first < after]
 
-    def _deleted(self, entries: Table) -> Table:
-        """Return the entries that lack offsets; those whose end is still there end where the available ones begin."""
-        entries, is_whole = entries.copy(), np.zeros(len(entries), np.bool_)
+    def _deleted(self, ranges: Table) -> Table:
+        """Return the slices or blanks that have deleted offsets. With the log from 50 on, 0 to 80 is returned as 0 to 50."""
+        ranges, is_whole = ranges.copy(), np.zeros(len(ranges), np.bool_)
         for first, after in self._available:
-            is_whole |= (entries["begin"] >= first) & (entries["end"] <= after)
-            entries["end"][(entries["end"] > first) & (entries["end"] <= after)] = first
-        return entries[~is_whole]
+            is_whole |= (ranges["begin"] >= first) & (ranges["end"] <= after)
+            ranges["end"][(ranges["end"] > first) & (ranges["end"] <= after)] = first
+        return ranges[~is_whole]
 
 
-def _joined(slices: Table) -> list[Offsets]:
+def _covering_offsets(slices: Table) -> list[Offsets]:
     """Return ascending offset ranges that cover slices."""
     if not len(slices):
         return []

@@ -6,7 +6,7 @@ import numpy as np
 
 from fluvial.columnar.records import I64, Longs, Mask
 from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT, FILTERED
+from fluvial.engine.layout import EVENT, FILTERED, fields
 from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
@@ -17,6 +17,8 @@ RETRACTION = -1
 JOINED_ROW_GROUPS = 1_024
 # The `upstream_version` of a copy of an open window (R49). It replaces nothing.
 PREVIEW = -1
+# row: a hash of the upstream key and the event time. item: which of the row's copies it is, or `RETRACTION`.
+_CORRECTION = fields("row version item offset")
 
 
 def is_correction(batch: StageBatch, generation: int) -> Mask:
@@ -51,8 +53,7 @@ class Versions:
     def __init__(self, rekey: PlannedRekey, generation: int) -> None:
         self._rekey = rekey
         self._generation = generation
-        # int64[4, n]: row, version, item and offset.
-        self._parts = [np.zeros((4, 0), np.int64)]
+        self._parts = [np.zeros(0, _CORRECTION)]
         self._corrected_rows = self._newest_offsets = np.zeros(0, np.int64)
         self._versions = np.zeros(0, np.int64)
         # The offsets of each row's corrections, by the rank of their version.
@@ -60,15 +61,20 @@ class Versions:
 
     def add(self, batch: StageBatch) -> None:
         """Take note of the corrections among valid records."""
-        rows, events = np.flatnonzero(is_correction(batch, self._generation)), batch.events
-        if len(rows):
-            version, item = events.longs(UPSTREAM_VERSION).values, events.longs("upstream_index").values
-            self._parts.append(np.stack([self._row_codes(batch), version, item, batch.offset])[:, rows])
+        if len(rows := np.flatnonzero(is_correction(batch, self._generation))):
+            corrections = np.zeros(len(rows), _CORRECTION)
+            corrections["row"] = self._row_codes(batch)[rows]
+            corrections["version"] = batch.events.longs(UPSTREAM_VERSION).values[rows]
+            corrections["item"] = batch.events.longs("upstream_index").values[rows]
+            corrections["offset"] = batch.offset[rows]
+            self._parts.append(corrections)
 
     def finish(self) -> None:
         """End the first pass."""
-        corrections = np.concatenate(self._parts, axis=1)
-        row, version, item, offset = corrections[:, np.lexsort(corrections[::-1] * np.array([[1], [1], [-1], [1]]))]
+        corrections = np.concatenate(self._parts)
+        # By row, its newest version first, then by item and offset.
+        order = np.lexsort((corrections["offset"], corrections["item"], -corrections["version"], corrections["row"]))
+        row, version, item, offset = (corrections[name][order] for name in ("row", "version", "item", "offset"))
         self._corrected_rows, first, group = np.unique(row, return_index=True, return_inverse=True)
         # After a failure, a version is published again.
         is_repeated = np.append(False, (row[1:] == row[:-1]) & (item[1:] == item[:-1]))[: len(row)]

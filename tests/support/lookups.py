@@ -131,11 +131,10 @@ class LookupWorker(SteppedWorker):
     def lookup_tables(self) -> dict[str, pa.Table]:
         return {name: versions_table(lookup, self.versions[name]) for name, lookup in self.lookups.items()}
 
-    def _do_job(self, stage: Any, job: Any) -> Any:
+    def _write_correction(self, stage: Any, correction: Any) -> None:
         self._is_repairing = True
-        settlement = super()._do_job(stage, job)
+        super()._write_correction(stage, correction)
         self._is_repairing = False
-        return settlement
 
     def _write_rows(self, output: StageOutput) -> None:
         for pipeline, columns in output.rows:

@@ -9,14 +9,16 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration, testing
+from fluvial.columnar.records import RecordColumns
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.snapshots import arrays_of
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder
-from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
-from fluvial.stream_apps.repair.slices import Read, StartRange, Surroundings
+from fluvial.stream_apps.repair.corrections import CorrectionEncoder
+from fluvial.stream_apps.repair.offline import answer_requests
+from fluvial.stream_apps.repair.protocol import Correction, Job, Outcome, Repairs
+from fluvial.stream_apps.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker, _primary_key, _rows
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -102,9 +104,9 @@ class SteppedWorker(MemoryWorker):
                         self._process(place)
                     if rng.random() < 0.2:
                         self.checkpoint(place)
-                    settlement = self._do_job(stage, job)
+                    outcome = self._do_job(stage, repairs, job)
                     if rng.random() < 0.9:
-                        repairs.settle(job.index, settlement)
+                        repairs.settle(job, outcome)
             if self.is_live:
                 self.seconds += rng.choice((1, 20))
                 self._publish_overdue_rows(place)
@@ -135,19 +137,26 @@ class SteppedWorker(MemoryWorker):
     def _new_encoder(self, stage: PartitionStage) -> CorrectionEncoder:
         return replace(super()._new_encoder(stage), sends_previews=self.is_live)
 
-    def _recompute(self, stage: PartitionStage, job: AnyJob) -> AnyRecomputation:
-        log = self._logs[stage.plan.topic, stage.partition]
+    def _do_job(self, stage: PartitionStage, repairs: Repairs, job: Job) -> Outcome:
+        def read(offsets: Offsets) -> list[RecordColumns]:
+            assert offsets[1] <= job.index.end
+            return self._read_log(stage, offsets)
+
+        outcome = answer_requests(repairs.recompute(job, stage, self._surroundings(stage)), read)
+        for correction in outcome.corrections:
+            self._write_correction(stage, correction)
+        return outcome
+
+    def _surroundings(self, stage: PartitionStage) -> Surroundings:
         first = self.first_offset if stage.plan.topic == self.topic else 0
-        recomputation = start_recomputation(job, stage, Surroundings([(first, len(log))], ranges=self.ranges))
-        for request in recomputation.requests():
-            if not isinstance(request, Read):
-                continue  # all records have the same timestamp, so none is known to be older
-            for begin, end in request.ranges:
-                assert first <= begin < end <= job.index.end
-                self.read_offsets += end - begin
-                if not request.consume(columns_of(stage.plan.topic, stage.partition, log[begin:end], end)):
-                    break
-        return recomputation
+        return Surroundings([(first, len(self.log_of(stage)))], ranges=self.ranges)
+
+    def _read_log(self, stage: PartitionStage, offsets: Offsets) -> list[RecordColumns]:
+        ((first, _),) = self._surroundings(stage).available
+        begin, end = offsets
+        assert first <= begin < end <= max(repairs.next_offset for repairs in stage.repairs.values())
+        self.read_offsets += end - begin
+        return super()._read_log(stage, offsets)
 
     def _delete_rows(self, correction: Correction) -> None:
         pipeline = correction.pipeline

@@ -267,6 +267,13 @@ class OrderedAggregate(Aggregate):
     def close(self, state: Any, end: int) -> None:
         """Complete a window that ends at ``end`` (epoch ms)."""
 
+    def has_long_memory(self) -> bool:
+        """Return whether a row may depend on more than the one reading before its window.
+
+        If not, the repair of a late reading ends at the key's next reading, and needs no stored states.
+        """
+        return True
+
     def _check_methods(self) -> None:
         super()._check_methods()
         if hasattr(self, "merge"):

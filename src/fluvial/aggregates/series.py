@@ -69,6 +69,9 @@ class Increase(OrderedAggregate):
         if self.wraps_at is not None and self.reset_below == 0:
             self.refuse("with reset_below=0, no fall is a wrap", hint="remove reset_below or wraps_at")
 
+    def has_long_memory(self) -> bool:
+        return self.max_rate is not None or type(self) is not Increase  # a subclass may remember more
+
     def open(self, state: Any, start: int) -> None:
         state.total = 0.0
         if state.before_reset == 0:  # repairs compare states, which must not differ in what has no effect
@@ -202,6 +205,9 @@ class TimeWeightedMean(OrderedAggregate):
             self.refuse(f"hold is {self.hold!r}, but must be a duration of at least 1 ms, or None")
         if isinstance(self.hold, timedelta):
             object.__setattr__(self, "hold", self.hold // timedelta(milliseconds=1))
+
+    def has_long_memory(self) -> bool:
+        return type(self) is not TimeWeightedMean  # a subclass may remember more
 
     def open(self, state: Any, start: int) -> None:
         state.area = 0.0

@@ -1,6 +1,6 @@
 """Convert columns from Python values."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -100,3 +100,10 @@ def double_lists(lists: Sequence[Sequence[float]]) -> DoubleLists:
     """Return lists of doubles as columns."""
     offsets = np.concatenate(([0], np.cumsum([len(x) for x in lists]))).astype(np.int64)
     return DoubleLists(offsets, np.array([v for x in lists for v in x], np.float64))
+
+
+def values_of(columns: Mapping[str, Column], name: str) -> I64:
+    """Return the values of a column of integers or times."""
+    column = columns[name]
+    assert isinstance(column, Longs)
+    return column.values

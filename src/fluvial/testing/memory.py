@@ -4,7 +4,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise
 from operator import itemgetter
 from pathlib import Path
@@ -15,7 +15,7 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
 from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import Column, DoubleLists, Spans, StringLists
+from fluvial.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.lookups import VALID_FROM
 from fluvial.declare.pipelines import Declaration, Pipeline
@@ -35,10 +35,10 @@ from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.operators.windows.repair.state import Settlement
-from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
-from fluvial.stream_apps.repair.jobs import AnyJob, AnyRecomputation, start_recomputation
-from fluvial.stream_apps.repair.slices import Read, Surroundings
+from fluvial.stream_apps.repair.corrections import CorrectionEncoder, Encoded
+from fluvial.stream_apps.repair.offline import run_repairs
+from fluvial.stream_apps.repair.protocol import Correction, EventCorrection
+from fluvial.stream_apps.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
@@ -357,24 +357,21 @@ class MemoryWorker:
         self._append_copies(encode_output(copies, stage.plan, self._deployment.writers, counts))
 
     def _repair(self) -> bool:
-        """Do one job of each pipeline and partition; return whether there was any."""
-        due = [(stage, repairs) for stage in self._stages.values() for repairs in stage.repairs.values() if repairs.due]
-        for stage, repairs in due:
-            job = repairs.take_job()
-            assert job is not None
-            repairs.settle(job.index, self._do_job(stage, job))
+        """Run the repairs of all partitions; return whether any was due."""
+        due = [stage for stage in self._stages.values() if any(repairs.due for repairs in stage.repairs.values())]
+        for stage in due:
+            for correction in run_repairs(stage, self._surroundings(stage), partial(self._read_log, stage)):
+                self._write_correction(stage, correction)
             self._write_rows(stage.flush(Flush(FlushReason.END_OF_REPAIR)))
         return bool(due)
 
-    def _do_job(self, stage: PartitionStage, job: AnyJob) -> Settlement:
-        recomputation, encoder = self._recompute(stage, job), self._new_encoder(stage)
-        for correction in recomputation.corrections:
-            if isinstance(correction, Correction):
-                self._write_rows(StageOutput(rows=[(job.pipeline, correction.result_rows)]))
-                self._delete_rows(correction)
-                self._append_copies(encoder.encode_alert_requests(correction, stage.partition))
-            self._append_copies(encoder.encode_copies(correction))
-        return recomputation.settlement()
+    def _write_correction(self, stage: PartitionStage, correction: Correction | EventCorrection) -> None:
+        encoder = self._new_encoder(stage)
+        if isinstance(correction, Correction):
+            self._write_rows(StageOutput(rows=[(correction.pipeline, correction.result_rows)]))
+            self._delete_rows(correction)
+            self._append_copies(encoder.encode_alert_requests(correction, stage.partition))
+        self._append_copies(encoder.encode_copies(correction))
 
     def _correct_alerts(self) -> bool:
         """Answer the requests that repairs have made for corrections of alerts; return whether there were any."""
@@ -408,15 +405,13 @@ class MemoryWorker:
         counts = dict.fromkeys(self._deployment.plans, PARTITIONS)
         return CorrectionEncoder(stage.plan, self._deployment.writers, counts, stage.rebuilds.deployment)
 
-    def _recompute(self, stage: PartitionStage, job: AnyJob) -> AnyRecomputation:
-        log = self._logs[stage.plan.topic, stage.partition]
-        recomputation = start_recomputation(job, stage, Surroundings([(0, len(log))]))
-        for request in recomputation.requests():
-            assert isinstance(request, Read)  # the index has no blanks
-            for begin, end in request.ranges:
-                if not request.consume(columns_of(stage.plan.topic, stage.partition, log[begin:end], end)):
-                    break
-        return recomputation
+    def _surroundings(self, stage: PartitionStage) -> Surroundings:
+        return Surroundings([(0, len(self._logs[stage.plan.topic, stage.partition]))])
+
+    def _read_log(self, stage: PartitionStage, offsets: Offsets) -> list[RecordColumns]:
+        place = stage.plan.topic, stage.partition
+        begin, end = offsets
+        return [columns_of(*place, self._logs[place][begin:end], end)]
 
     def _append_copies(self, output: Iterable[Encoded]) -> None:
         for records in output:

@@ -7,9 +7,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import I64
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
-from fluvial.stream_apps.operators.join.matching import KEY_HASH, Columns, concat_events, take_events, values_of
+from fluvial.stream_apps.operators.join.matching import KEY_HASH, Columns, concat_events, take_events
 from fluvial.stream_apps.repair.ranges import find
 
 # Small batches are merged up to this size. A step only touches the chunks that have its times.

@@ -1,11 +1,10 @@
 """Join left events with right ones (R111). The result does not depend on the order of either."""
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.columns import concat_columns, concat_spans, longs, repeat_text, take_or_null
+from fluvial.columnar.columns import concat_columns, concat_spans, longs, repeat_text, take_or_null, values_of
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null, take
 from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH
 from fluvial.engine.hashing import Interner
@@ -30,13 +29,6 @@ class JoinResult:
 
     batch: StageBatch
     matched_rights: I64
-
-
-def values_of(columns: Mapping[str, Column], name: str) -> I64:
-    """Return the values of a column of integers or times."""
-    column = columns[name]
-    assert isinstance(column, Longs)
-    return column.values
 
 
 def left_events(join: PlannedJoin, copies: EventColumns, rows: I64) -> Columns:

@@ -6,6 +6,7 @@ from typing import Self
 
 import numpy as np
 
+from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns
 from fluvial.diagnostics import metrics
 from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
@@ -26,7 +27,6 @@ from fluvial.stream_apps.operators.join.matching import (
     left_events,
     right_events,
     take_events,
-    values_of,
 )
 from fluvial.stream_apps.operators.join.pending import JoinRepairs
 from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, Operator, OperatorContext
@@ -87,7 +87,7 @@ class JoinOperator(Operator):
         self._last_number = -1
         self._counts = Counter[str]()
         self._left_out = LeftOutCounter(pipeline.event_time)
-        self.repairs = JoinRepairs(self._rekey, partition, generation) if pipeline.is_repaired else None
+        self.repairs = JoinRepairs(self._rekey, generation) if pipeline.is_repaired else None
 
     @property
     def newest_ms(self) -> int | None:

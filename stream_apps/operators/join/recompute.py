@@ -4,13 +4,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.columns import longs
+from fluvial.columnar.columns import longs, values_of
 from fluvial.columnar.records import I64, Mask, RecordColumns
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, Table
 from fluvial.engine.stored_columns import compact
 from fluvial.engine.windows import StageBatch
 from fluvial.log.versions import version_of
+from fluvial.plan.planned import PlannedRekey
 from fluvial.stream_apps.operators.join.inputs import is_right
 from fluvial.stream_apps.operators.join.matching import (
     ORIGIN,
@@ -20,73 +21,69 @@ from fluvial.stream_apps.operators.join.matching import (
     left_events,
     right_events,
     take_events,
-    values_of,
 )
-from fluvial.stream_apps.operators.join.pending import JoinJob
-from fluvial.stream_apps.operators.windows.repair.state import Settlement
-from fluvial.stream_apps.repair.corrections import JoinCorrection
+from fluvial.stream_apps.repair.protocol import EventCorrection, Job, Outcome
+from fluvial.stream_apps.repair.queue import split_entry
 from fluvial.stream_apps.repair.ranges import KeyRanges, TimeRanges, hash_keys
-from fluvial.stream_apps.repair.slices import Requests, SliceReader, Surroundings
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.repair.slices import Requests, SliceReader
 
 # A job that needs more events is divided, unless it is no longer than the interval: the live join has needed as many.
 MOST_EVENTS = 300_000
 
 
 class JoinRecomputation:
-    """The work on one job, like `fluvial.stream_apps.operators.windows.repair.recompute.Recomputation`."""
+    """Collects the events of both sides that a job needs, and joins them.
 
-    def __init__(self, job: JoinJob, stage: PartitionStage, surroundings: Surroundings) -> None:
-        assert job.rekey.join is not None
-        self.corrections: list[JoinCorrection] = []
+    With ``before`` of 1 minute and ``within`` of 5, the left events from 10:00 to 10:02 need the right ones from 09:59 to 10:07.
+    """
+
+    def __init__(self, job: Job, rekey: PlannedRekey, partition: int) -> None:
+        assert rekey.join is not None
         self._job = job
-        self._join = job.rekey.join
-        self._reader = SliceReader(stage, job.index, surroundings.available, surroundings.erased)
+        self._rekey = rekey
+        self._join = rekey.join
+        self._partition = partition
         self._lefts: list[Columns] = []
         self._rights: list[Columns] = []
         self._count = 0
-        self._unrepairable = job.entries[:0]
         lengths = job.entries["last"] - job.entries["first"]
         self._can_be_divided = len(lengths) > 1 or lengths[0] > self._join.interval_ms
 
-    def requests(self) -> Requests:
-        """Yield what has to be read."""
-        job = self._job
-        firsts = job.entries["first"] - self._join.before_ms
-        lasts = job.entries["last"] + self._join.within_ms
-        yield from self._reader.fill_blanks(int(firsts.min()))
-        is_lost = self._reader.lacks_events(firsts, lasts, np.zeros_like(firsts))
-        self._unrepairable = job.entries[is_lost]
-        if is_lost.all():
-            return
-        left_ranges = _Ranges(job.entries[~is_lost], 0, 0)
-        right_ranges = _Ranges(job.entries[~is_lost], self._join.before_ms, self._join.within_ms)
+    def run(self, reader: SliceReader) -> Requests[Outcome]:
+        """Yield what has to be read, and return the new versions of the joined events."""
+        entries = self._job.entries
+        firsts = entries["first"] - self._join.before_ms
+        lasts = entries["last"] + self._join.within_ms
+        yield from reader.fill_blanks(int(firsts.min()))
+        is_lost = reader.lacks_events(firsts, lasts)
+        left_ranges = _Ranges(entries[~is_lost], 0, 0)
+        right_ranges = _Ranges(entries[~is_lost], self._join.before_ms, self._join.within_ms)
 
         def consume(records: RecordColumns, batch: StageBatch) -> bool:
             self._collect(batch, left_ranges, right_ranges)
             return not self._is_too_large
 
-        yield from self._reader.read(firsts[~is_lost], lasts[~is_lost], 0, consume)
-        if self._lefts and not self._is_too_large:
-            lefts, rights = _without_repeated_copies(self._lefts), _without_repeated_copies(self._rights)
-            if count := len(lefts[ORIGIN]):
-                version = version_of(job.generation, job.index.end)
-                joined = join_events(self._join, lefts, rights, np.arange(count), version).batch
-                origin = {"source_partition": job.partition, "source_offset": job.index.end}
-                columns = {**joined.events.columns, **{name: longs(np.full(count, n)) for name, n in origin.items()}}
-                joined = replace(joined, events=replace(joined.events, columns=columns))
-                self.corrections.append(JoinCorrection(job.rekey, joined))
-
-    def settlement(self) -> Settlement:
-        """Return what has become of the job's entries."""
-        entries, nothing = self._job.entries, np.zeros(0, np.int64)
+        if not is_lost.all():
+            yield from reader.read(firsts[~is_lost], lasts[~is_lost], 0, consume)
         if not self._is_too_large:
-            return Settlement(entries[:0], self._unrepairable, nothing)
+            return Outcome(remaining=entries[:0], unrepairable=entries[is_lost], corrections=self._join_collected())
         if len(entries) == 1:
-            middle = (int(entries["first"][0]) + int(entries["last"][0])) // 2
-            entries = np.concatenate([entries, entries])
-            entries["last"][0], entries["first"][1], entries["events"][1] = middle, middle + 1, 0
-        return Settlement(entries, entries[:0], nothing, is_too_large=True)
+            entries = split_entry(entries)
+            entries["events"][1] = 0
+        return Outcome(remaining=entries, unrepairable=entries[:0], is_too_large=True)
+
+    def _join_collected(self) -> list[EventCorrection]:
+        if not any(len(part[ORIGIN]) for part in self._lefts):
+            return []
+        job = self._job
+        lefts, rights = _without_repeated_copies(self._lefts), _without_repeated_copies(self._rights)
+        count = len(lefts[ORIGIN])
+        version = version_of(job.generation, job.index.end)
+        joined = join_events(self._join, lefts, rights, np.arange(count), version).batch
+        origin = {"source_partition": self._partition, "source_offset": job.index.end}
+        columns = {**joined.events.columns, **{name: longs(np.full(count, n)) for name, n in origin.items()}}
+        joined = replace(joined, events=replace(joined.events, columns=columns))
+        return [EventCorrection(self._rekey, joined, frozenset(self._join.left_names) - {job.pipeline.explode})]
 
     @property
     def _is_too_large(self) -> bool:

@@ -30,7 +30,7 @@ from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorr
 from fluvial.stream_apps.operators.alerts.operator import RowRule, SilenceRule
 from fluvial.stream_apps.operators.copy import repartition as rekeying
 from fluvial.stream_apps.operators.windows.previews import Previews
-from fluvial.stream_apps.operators.windows.repair.recompute import Recomputation
+from fluvial.stream_apps.operators.windows.repair.recompute import WindowRecomputation
 from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
 from fluvial.stream_apps.repair import corrections
 from fluvial.stream_apps.repair.corrections import CorrectionEncoder
@@ -302,7 +302,7 @@ async def repair_settled_before_the_acknowledgement(_: Any, repairing: Worker, o
     await worker.publish_output(output, await repairing._ensure_publisher())
 
 
-@plant(plan_filters.with_late_events, Recomputation, "_stamp")
+@plant(plan_filters.with_late_events, WindowRecomputation, "_stamp")
 def correction_with_an_old_offset(stamp: Any, *arguments: Any) -> Any:
     """Give corrected rows an offset that is not above those of the rows that they replace."""
     columns = stamp(*arguments)

@@ -8,7 +8,7 @@ import pytest
 from fluvial import Calendar, Declaration, Pipeline
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.stream_apps.repair.index import MOST_ENTRIES, TimeIndex
+from fluvial.stream_apps.repair.index import MOST_SLICES, TimeIndex
 from fluvial.stream_apps.shipped import SITE_DAY
 from support.repairs import SteppedWorker
 from support.trials.levels import TIME_INDEX_BYTES, Levels, StateArray, check_duration
@@ -97,9 +97,9 @@ def test_time_index_stays_under_its_ceiling_when_it_grows_during_a_repair():
         index.add([(offset, offset + 1, offset * HOUR_MS, offset * HOUR_MS) for offset in offsets])
 
     index = TimeIndex()
-    add_entries(range(MOST_ENTRIES))
+    add_entries(range(MOST_SLICES))
     copy_of_the_repair = index.copy()
-    add_entries(range(MOST_ENTRIES, MOST_ENTRIES + 1_000))
+    add_entries(range(MOST_SLICES, MOST_SLICES + 1_000))
     index.learn(copy_of_the_repair)
 
     assert index.slices.nbytes <= TIME_INDEX_BYTES

@@ -15,7 +15,8 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.publishing import publish_output
-from fluvial.stream_apps.repair.corrections import Correction, CorrectionEncoder, Encoded
+from fluvial.stream_apps.repair.corrections import CorrectionEncoder, Encoded
+from fluvial.stream_apps.repair.protocol import Correction
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.publisher import Publisher

@@ -41,7 +41,7 @@ from fluvial.query import QueryTable, describe_table
 from fluvial.query.plan import limited
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.windows.operator import exported_states
-from fluvial.stream_apps.repair.corrections import Correction
+from fluvial.stream_apps.repair.protocol import Correction
 from fluvial.transport.publisher import Publisher
 
 # All rows, from the year 1 to 9998.

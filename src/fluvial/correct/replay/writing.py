@@ -41,7 +41,7 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.rows import row_batches, writable_rows
 from fluvial.sinks.tables import prepare_insert, replica_owner, result_target
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.stream_apps.repair.corrections import Correction, without_states
+from fluvial.stream_apps.repair.protocol import Correction, without_states
 from fluvial.transport.admin import GroupProgress, admin_client, group_members
 
 PROVENANCE = ("generation", "source_partition", "source_offset")

@@ -1,16 +1,19 @@
 """The states of a key's ordered aggregates at earlier times, so that a repair need not read its whole history (R92).
 
 A *baseline* is the state after all readings before its time. Those that are later than a missed event are outdated. So a repair
-starts from one before all pending entries of its key, and replaces the later ones.
+starts from one before all pending entries of its key, and replaces the later ones. With baselines at 04:00, 08:00, 10:00 and
+11:00, a missed event of 09:30 is repaired from that of 08:00, and those of 10:00 and 11:00 are corrected.
 """
 
 from collections.abc import Iterator, Mapping
+from enum import IntEnum
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import I64, EventColumns, Mask
+from fluvial.columnar.columns import values_of
+from fluvial.columnar.records import I64, Mask
 from fluvial.engine.accumulators.ordered import OrderedAccumulator
 from fluvial.engine.layout import Table, as_records, as_words, fields
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
@@ -19,14 +22,18 @@ from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes, find
 
 # The words of the states follow these fields. `key` is a hash.
 _HEAD = ("key", "time", "kind")
-# LIVE: the live windows have had this state. CORRECTED: they have had another one. UNKNOWN: the words mean nothing.
-# UNCHANGED: the same as the key's previous baseline, which `_resolve` copies.
-LIVE, CORRECTED, UNKNOWN, UNCHANGED = range(4)
 # New baselines are thinned out when they are as many as the others, and at least this many.
 FEWEST_TO_THIN = 4_096
 
 
-class Baselines:
+class _Kind(IntEnum):
+    LIVE = 0  # the live windows have had this state
+    CORRECTED = 1  # they have had another one
+    UNKNOWN = 2  # the words of the state mean nothing
+    UNCHANGED = 3  # equal to the key's previous baseline, which `_resolve` copies
+
+
+class BaselineHistory:
     """The baselines of one pipeline and partition: about one for each doubling of their age. Not thread-safe."""
 
     def __init__(self, aggregation: Aggregation) -> None:
@@ -44,21 +51,23 @@ class Baselines:
 
     def note_rows(self, aggregated: Aggregated, hashes: I64) -> None:
         """Note the live states of the keys whose windows a batch has closed. ``hashes`` are those of all keys, by id."""
-        rows = EventColumns(aggregated.columns, np.ones(len(aggregated.keys), np.bool_), ())
-        final = np.flatnonzero(rows.longs("final").values)
+        final = np.flatnonzero(values_of(aggregated.columns, "final"))
         if not len(final):
             return
         final = final[np.argsort(aggregated.keys[final])]
         ids, firsts = np.unique(aggregated.keys[final], return_index=True)
         accumulators = self._aggregation.windows.accumulators
-        times = np.maximum.reduceat(rows.longs("window_end").values[final], firsts) - accumulators.context.overlap_ms
-        baselines = self._at(hashes[ids], times, LIVE)
+        times = (
+            np.maximum.reduceat(values_of(aggregated.columns, "window_end")[final], firsts)
+            - accumulators.context.overlap_ms
+        )
+        baselines = self._at(hashes[ids], times, _Kind.LIVE)
         for accumulator, words in _by_accumulator(self._aggregation, baselines):
             words[:] = as_words(accumulator.states[ids])
-            baselines["kind"][accumulator.has_settled(ids, times)] = UNKNOWN
+            baselines["kind"][accumulator.has_settled(ids, times)] = _Kind.UNKNOWN
         if self._knows_pauses:
-            starts = np.minimum.reduceat(rows.longs("window_start").values[final], firsts)
-            self.add(self._at(hashes[ids], starts, UNCHANGED))
+            starts = np.minimum.reduceat(values_of(aggregated.columns, "window_start")[final], firsts)
+            self.add(self._at(hashes[ids], starts, _Kind.UNCHANGED))
         self.add(baselines)
 
     def add(self, baselines: Table) -> None:
@@ -73,11 +82,11 @@ class Baselines:
         keys, first = np.unique(keys, return_index=True)
         self._parts[1:] = [np.concatenate(self._parts[1:])] if self._parts[1:] else []
         parts = [part[find(keys, part["key"]) >= 0] for part in self._parts]
-        parts.append(self._at(keys, np.full(len(keys), -ENDLESS), LIVE))
+        parts.append(self._at(keys, np.full(len(keys), -ENDLESS), _Kind.LIVE))
         if self._knows_pauses:
             has_closed = closed_through[first] > -ENDLESS
             parts.append(
-                self._at(keys[has_closed], self._window.first_start(closed_through[first][has_closed]), UNCHANGED)
+                self._at(keys[has_closed], self._window.first_start(closed_through[first][has_closed]), _Kind.UNCHANGED)
             )
         return _resolve(np.concatenate(parts))
 
@@ -91,10 +100,10 @@ class Baselines:
         if "baselines" in arrays:
             self._parts = [load_table(arrays, "baselines", self._new).copy()]
         else:
-            self._parts = [self._at(hashes, np.full(len(hashes), 1 - ENDLESS), UNKNOWN)]
+            self._parts = [self._at(hashes, np.full(len(hashes), 1 - ENDLESS), _Kind.UNKNOWN)]
 
     def _thin(self) -> None:
-        """Keep the first baseline in each period, which is as long as the greatest power of two steps within its age."""
+        """Keep fewer baselines the older they are: of hourly windows, one per 2 hours from an age of 2 hours, per 4 from 4."""
         if not self._new_count:
             return
         baselines = _resolve(np.concatenate(self._parts))
@@ -107,7 +116,7 @@ class Baselines:
         is_needed[:-1] |= is_needed[1:] & _precedes_pause(baselines)[:-1]
         self._parts, self._new_count = [baselines[is_needed]], 0
 
-    def _at(self, keys: I64, times: I64, kind: int) -> Table:
+    def _at(self, keys: I64, times: I64, kind: _Kind) -> Table:
         baselines = self._new(len(keys))
         baselines["key"], baselines["time"], baselines["kind"] = keys, times, kind
         return baselines
@@ -117,14 +126,14 @@ class Baselines:
 
 
 def choose_starts(baselines: Table, keys: I64, times: I64, *, usable_from: int, has_all_events: bool) -> Table:
-    """Return for each key the latest baseline before its earliest time; ``baselines`` are those of `Baselines.of_keys`.
+    """Return for each key the latest baseline before its earliest time; ``baselines`` are those of `BaselineHistory.of_keys`.
 
     Baselines before ``usable_from`` are ignored. So are blank ones, unless the live windows have had all events of the partition.
     """
     times = KeyTimes(keys, np.zeros_like(times), times).least_after(keys, np.full(len(keys), -1))
     origins = np.searchsorted(baselines["key"], baselines["key"])
     is_blank = (_states(baselines) == _states(baselines)[origins]).all(axis=1)
-    is_known = (baselines["kind"] != UNKNOWN) & (baselines["time"] >= usable_from) & (has_all_events | ~is_blank)
+    is_known = (baselines["kind"] != _Kind.UNKNOWN) & (baselines["time"] >= usable_from) & (has_all_events | ~is_blank)
     usable = np.flatnonzero(is_known | (baselines["time"] == -ENDLESS))
     chosen = KeyTimes(baselines["key"][usable], baselines["time"][usable], usable).greatest_through(keys, times)
     starts, following = baselines[chosen], baselines["time"][np.minimum(chosen + 1, len(baselines) - 1)]
@@ -155,33 +164,35 @@ def continue_from(starts: Table, baselines: Table, aggregation: Aggregation, has
     later = np.flatnonzero((start >= 0) & (baselines["time"] >= np.maximum(starts["time"][start], 2 - ENDLESS)))
     later = later[np.argsort(start_ids[start[later]], kind="stable")]
     stored, corrected, ids = baselines[later], baselines[later], start_ids[start[later]]
-    times, is_equal = stored["time"].copy(), stored["kind"] != UNKNOWN
+    times, is_equal = stored["time"].copy(), stored["kind"] != _Kind.UNKNOWN
     all_readings = aggregation.windows.open_readings()
     for (accumulator, words), readings in zip(_by_accumulator(aggregation, corrected), all_readings, strict=True):
         before, after = as_records(words, accumulator.blank.dtype), accumulator.states_at(ids, times, readings)
         # What belongs to a single window differs for ever, but has no effect on later ones.
         is_equal &= (as_words(accumulator.opened(before, times)) == as_words(accumulator.opened(after, times))).all(1)
         words[:] = as_words(after)
-    corrected["kind"], corrected[is_equal] = CORRECTED, stored[is_equal]
+    corrected["kind"], corrected[is_equal] = _Kind.CORRECTED, stored[is_equal]
     return corrected
 
 
 def right_again_at(corrected: Table, keys: I64, times: I64) -> I64:
-    """Return for each key from when, after a time, its live state is the corrected one; `ENDLESS` if it is not yet."""
-    live = corrected[corrected["kind"] == LIVE]
+    """Return for each key the first time after the given one at which live and corrected state are equal; else `ENDLESS`."""
+    live = corrected[corrected["kind"] == _Kind.LIVE]
     return KeyTimes(live["key"], live["time"]).least_after(keys, times)
 
 
 def _resolve(baselines: Table) -> Table:
-    """Return one baseline for each key and time, in that order, and none of the kind `UNCHANGED`."""
-    baselines = baselines[np.lexsort((baselines["kind"] != UNCHANGED, baselines["time"], baselines["key"]))]
+    """Return one baseline for each key and time, in that order, and none of the kind `_Kind.UNCHANGED`."""
+    baselines = baselines[np.lexsort((baselines["kind"] != _Kind.UNCHANGED, baselines["time"], baselines["key"]))]
     is_last = np.ones(len(baselines), np.bool_)
     is_last[:-1] = (np.diff(baselines["key"]) != 0) | (np.diff(baselines["time"]) != 0)
     baselines = baselines[is_last]
     is_first = np.ones(len(baselines), np.bool_)
     is_first[1:] = np.diff(baselines["key"]) != 0
-    baselines["kind"][is_first & (baselines["kind"] == UNCHANGED)] = LIVE
-    resolved: Table = baselines[np.maximum.accumulate(np.arange(len(baselines)) * (baselines["kind"] != UNCHANGED))]
+    baselines["kind"][is_first & (baselines["kind"] == _Kind.UNCHANGED)] = _Kind.LIVE
+    resolved: Table = baselines[
+        np.maximum.accumulate(np.arange(len(baselines)) * (baselines["kind"] != _Kind.UNCHANGED))
+    ]
     resolved["time"] = baselines["time"]
     return resolved
 

@@ -1,6 +1,7 @@
 """The former positions of a pipeline's lookups, with which some of its rows and open windows were computed (R102).
 
-Joining an event again at these positions gives the keys that it has had, whose rows are recomputed or deleted.
+Enriching an event again at these positions gives the keys that it has had, whose rows are recomputed or deleted. If a version
+arrives at 12:00 that moves a meter from building A to B as of 09:00, the rows of both from 09:00 to 12:00 are outdated.
 """
 
 from collections.abc import Iterable, Mapping
@@ -15,26 +16,23 @@ from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_ta
 from fluvial.engine.windows import StageBatch
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookup.enrichment import Enrichment, LiveEnrichment, LookupChange
-from fluvial.stream_apps.operators.windows.repair.pending import blank_entries
+from fluvial.stream_apps.operators.windows.repair.pending import EntryKind, blank_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.validation import take_batch
 
-# The `is_row` of a pending entry for new versions. Its `key` is the offset of their mark.
-NEW_VERSIONS = 2
-
-# The mark at `offset` has replaced the `position` of a `lookup`, at which events through the time `last` were joined.
+# The mark at `offset` has replaced the `position` of a `lookup`, at which events through the time `last` were enriched.
 FORMER = fields("offset lookup position last")
 
 
 @dataclass(frozen=True, slots=True)
 class EnrichmentHistory:
-    """The join of a repair, and the positions before it, `FORMER` each."""
+    """The lookups as of the end of a job, and their positions before that, `FORMER` each."""
 
     current: Enrichment
     former: Table
 
     def since(self, offset: int) -> "EnrichmentHistory":
-        """Return it without the positions that marks before an offset have replaced."""
+        """Return the history without the positions that marks before an offset have replaced."""
         return replace(self, former=self.former[self.former["offset"] >= offset])
 
     def changed_events(self, batch: StageBatch) -> StageBatch:
@@ -48,16 +46,16 @@ class EnrichmentHistory:
         return apply_functions(self.current.pipeline, take_batch(matches, np.flatnonzero(counts[event] > 1)))
 
     def all_matches(self, batch: StageBatch) -> StageBatch:
-        """Return `Enrichment.all_matches` at its positions."""
+        """Return `Enrichment.all_matches` at the current and former positions."""
         former = self.former[np.argsort(self.former["position"], kind="stable")]
         return self.current.all_matches(batch, [former[former["lookup"] == n] for n in range(len(self.current.tables))])
 
 
 class FormerPositions:
-    """Those of one partition. Not thread-safe."""
+    """The former positions that the pending entries of one partition still need. Not thread-safe."""
 
-    def __init__(self, join: LiveEnrichment) -> None:
-        self._join = join
+    def __init__(self, enrichment: LiveEnrichment) -> None:
+        self._enrichment = enrichment
         self._former = np.zeros(0, FORMER)
 
     def note(self, changes: Iterable[LookupChange], newest_ms: int) -> Table:
@@ -66,19 +64,19 @@ class FormerPositions:
         former, entries = np.zeros(len(backdated), FORMER), blank_entries(len(backdated))
         former["offset"], former["lookup"], former["position"], valid_from = backdated.T
         entries["key"], entries["first"] = former["offset"], np.maximum(valid_from, -ENDLESS)
-        entries["is_row"], entries["events"] = NEW_VERSIONS, 1
+        entries["kind"], entries["events"] = EntryKind.LOOKUP_MARK, 1
         former["last"] = entries["last"] = newest_ms
         self._former = np.concatenate([self._former, former])
         return entries
 
     def for_job(self) -> EnrichmentHistory:
-        """Return the current join and the former positions."""
-        return EnrichmentHistory(self._join.current, self._former)
+        """Return the current and the former positions. Later batches do not change the result."""
+        return EnrichmentHistory(self._enrichment.current, self._former)
 
     def forget_settled(self, entries: Table) -> None:
         """Forget the positions that none of these pending entries needs: all windows of their time are closed and repaired."""
         unsettled = entries[(entries["is_due"] == 1) | (entries["wake_at"] < ENDLESS)]
-        window = self._join.current.pipeline.window
+        window = self._enrichment.current.pipeline.window
         self._former = self._former[window.last_end(self._former["last"]) >= unsettled["first"].min(initial=ENDLESS)]
 
     def state(self, buffer: SnapshotBuffer) -> State:

@@ -2,7 +2,8 @@
 
 import numpy as np
 
-from fluvial.columnar.records import I64, EventColumns, Mask
+from fluvial.columnar.columns import values_of
+from fluvial.columnar.records import I64, Mask
 from fluvial.engine.layout import EVENT
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.windows import Aggregated
@@ -10,7 +11,11 @@ from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find, pairs
 
 
 def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
-    """Return the numbers of these events in their batch. ``partition_time`` is that before the batch."""
+    """Return the positions of the events that a closed window lacks although they are not late.
+
+    With windows of 10 minutes every 5, closed through 10:10, an event of 10:07 counts in the window from 10:05, but is missing
+    in that from 10:00. ``partition_time`` is that before the batch.
+    """
     closed_before = aggregated.closed_before
     if closed_before is None:
         return np.zeros(0, np.int64)
@@ -26,10 +31,11 @@ def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
     if not len(events):
         return events
     key, time, offset = inputs.key[events], inputs.time[events], inputs.offset[events]
-    rows = EventColumns(aggregated.columns, np.ones(len(aggregated.keys), np.bool_), ())
-    final = np.flatnonzero(rows.longs("final").values)
+    final = np.flatnonzero(values_of(aggregated.columns, "final"))
     row_key = aggregated.keys[final]
-    start, end, closed_at = (rows.longs(name).values[final] for name in ("window_start", "window_end", "source_offset"))
+    start, end, closed_at = (
+        values_of(aggregated.columns, name)[final] for name in ("window_start", "window_end", "source_offset")
+    )
     if window.is_merging:
         # A late event is a closed session, too.
         late = aggregated.late.record
@@ -52,7 +58,8 @@ def starts_session(aggregated: Aggregated, events: I64) -> Mask:
     windows = aggregated.aggregation.windows
     if not len(events) or not isinstance(windows, SessionWindows):
         return np.zeros(len(events), np.bool_)
-    rows = EventColumns(aggregated.columns, np.ones(len(aggregated.keys), np.bool_), ())
     open_keys, open_starts, _ = windows.open_spans()
-    starts = np.append(pairs(open_keys, open_starts), pairs(aggregated.keys, rows.longs("window_start").values))
+    starts = np.append(
+        pairs(open_keys, open_starts), pairs(aggregated.keys, values_of(aggregated.columns, "window_start"))
+    )
     return np.isin(pairs(aggregated.inputs.key[events], aggregated.inputs.time[events]), starts)

@@ -4,6 +4,7 @@ A flood of late events cannot make it long: entries of a key are then merged, wh
 """
 
 from collections.abc import Mapping
+from enum import IntEnum
 from typing import Any
 
 import numpy as np
@@ -13,16 +14,27 @@ from fluvial.columnar.records import I64
 from fluvial.declare.windows import Window
 from fluvial.engine.layout import Table, fields
 from fluvial.engine.snapshots import stored_field
+from fluvial.stream_apps.repair.queue import split_entry
 from fluvial.stream_apps.repair.ranges import ENDLESS
 
-# key: the hash of a key; with `is_row`, that of an upstream key whose rows were corrected. See also `lookup_changes`.
+
+class EntryKind(IntEnum):
+    """What the ``key`` of an entry identifies. `affected_keys` turns the other kinds into `KEY`. The numbers are stored."""
+
+    KEY = 0  # a key of the pipeline, by its hash
+    UPSTREAM_ROWS = 1  # corrected rows of its source, by `versions.row_groups`
+    LOOKUP_MARK = 2  # new versions of a lookup, by the offset of their mark
+
+
 # first, last: the times of the events. While the entry waits, `first` moves on behind the windows that are done.
 # events: how many of them are in no row yet.
 # is_due: 0 while it waits for open windows to change or close.
 # may_start: the live windows may have started a session with one of its events.
 # reach: corrected rows were published for the windows through this time.
 # wake_at: it is due again when all windows are closed through this time.
-PENDING = fields("key is_row first last events is_due may_start reach wake_at")
+PENDING = fields("key kind first last events is_due may_start reach wake_at")
+# Their names in checkpoints.
+STORED_FIELDS = "key is_row first last events is_due may_start reach wake_at"
 
 MOST_ENTRIES = 100_000
 _MERGED_BY = {
@@ -47,8 +59,8 @@ def blank_entries(count: int) -> Table:
 def load_entries(arrays: Mapping[str, NDArray[Any]], name: str) -> Table:
     """Return a copy of the entries in a checkpoint. Older ones have two more fields, which only saved work."""
     entries = blank_entries(len(arrays[name]))
-    for field in PENDING.names or ():
-        entries[field] = stored_field(arrays, name, field)
+    for field, stored_name in zip(PENDING.names or (), STORED_FIELDS.split(), strict=True):
+        entries[field] = stored_field(arrays, name, stored_name)
     return entries
 
 
@@ -60,15 +72,21 @@ def new_entries(keys: I64, times: I64) -> Table:
 
 
 def merge_entries(entries: Table, window: Window) -> Table:
-    """Return one entry per key and window; or per several windows, if they would be more than half of `MOST_ENTRIES`."""
+    """Return one entry per key and window; or per several windows, if they would be more than half of `MOST_ENTRIES`.
+
+    >>> from fluvial import Tumbling
+    >>> entries = new_entries(keys=np.array([7, 7, 7]), times=np.array([100, 900, 1_200]))
+    >>> merge_entries(entries, Tumbling(1_000))[["first", "last", "events"]].tolist()
+    [(100, 900, 2), (1200, 1200, 1)]
+    """
     is_start = entries["may_start"] == 1
     if 0 < is_start.sum() <= MOST_ENTRIES // 4:
         # They stay apart: each event in the range of such an entry gets a tombstone.
         return np.concatenate([merge_entries(entries[~is_start], window), entries[is_start]])
     if len(entries) < 2:
         return entries
-    entries = entries[np.lexsort((entries["first"], entries["key"], entries["is_row"]))]
-    is_new_key = (np.diff(entries["key"]) != 0) | (np.diff(entries["is_row"]) != 0)
+    entries = entries[np.lexsort((entries["first"], entries["key"], entries["kind"]))]
+    is_new_key = (np.diff(entries["key"]) != 0) | (np.diff(entries["kind"]) != 0)
     cells = window.last_start(entries["first"]) // window.step_ms
     cells -= cells.min()
     # Merging is pointless while the keys alone make the list long.
@@ -83,11 +101,10 @@ def merge_entries(entries: Table, window: Window) -> Table:
 
 
 def halve_entry(entry: Table, window: Window) -> Table:
-    """Return two entries for the times of a single one; or that one, if they are too close for separate windows."""
-    first, last = int(entry["first"][0]), int(entry["last"][0])
-    if last - first < 4 * window.length_ms:
+    """Split a single entry in two, unless it is shorter than four windows: the halves would share most of their work."""
+    if entry["last"][0] - entry["first"][0] < 4 * window.length_ms:
         return entry
-    halves = np.concatenate([entry, entry])
-    halves["last"][0], halves["first"][1], halves["events"][0] = (first + last) // 2, (first + last) // 2 + 1, 0
+    halves = split_entry(entry)
+    halves["events"][0] = 0
     halves["reach"][0] = -ENDLESS
     return halves

@@ -1,11 +1,21 @@
-"""How far a missed event reaches: the rows that it changes, and the events on which these depend (R92 to R94)."""
+"""How far a missed event reaches: the rows that it changes, and the events on which these depend (R92 to R94).
+
+For a missed event of 10:20, whose key has other events at 08:50, 10:00 and 12:10:
+
+    pipeline                         outdated rows                      events needed
+    hourly sum                       10:00                              10:00 to 11:00
+    sessions, gap of 30 minutes      the session from 10:00             09:30 to 10:50
+    hourly increase                  10:00 and 12:00, the next reading  08:00 to 13:00
+    hourly, with `has_long_memory`   until the live state is right      from a baseline at or before 10:00
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.aggregates import Increase, TimeWeightedMean
+from fluvial.aggregates import OrderedAggregate
+from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import I64, Column, Longs, is_null
 from fluvial.engine.layout import Table
 from fluvial.engine.rows import Rows
@@ -14,8 +24,8 @@ from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
-    """Event times for each entry. They are ±`ENDLESS` where the events that were read show no limit.
+class EntryReach:
+    """How far each entry reaches, in event time. A time is ±`ENDLESS` where the events that were read show no limit.
 
     Attributes:
         first, last: the rows to publish overlap this range.
@@ -35,8 +45,8 @@ class Reach:
 
 
 @dataclass(frozen=True, slots=True)
-class Memory:
-    """Event times for each entry of a pipeline with `has_long_memory`.
+class BaselineTimes:
+    """Between which times the state of each entry's key is recomputed, in a pipeline with `has_long_memory`.
 
     Attributes:
         known_from: the recomputation has begun with the key's state at this time; −`ENDLESS`: with its first reading.
@@ -49,11 +59,8 @@ class Memory:
 
 def has_long_memory(pipeline: PlannedPipeline) -> bool:
     """Return whether a row may depend on more than one reading before its window."""
-    aggregates = pipeline.named_aggregates
-    return not all(
-        type(aggregate) is TimeWeightedMean or (type(aggregate) is Increase and aggregate.max_rate is None)
-        for aggregate in map(aggregates.get, aggregates.ordered())
-    )
+    aggregates = pipeline.named_aggregates.values()
+    return any(isinstance(aggregate, OrderedAggregate) and aggregate.has_long_memory() for aggregate in aggregates)
 
 
 class SeenEvents:
@@ -66,12 +73,11 @@ class SeenEvents:
         self.size_bytes = 0
 
     def add(self, keys: I64, columns: Mapping[str, Column]) -> None:
-        """Add events."""
+        """Add events with the hashes of their keys, and note for which ordered aggregates each is a reading."""
         if not self._ordered:
             return
-        filters, times = self._pipeline.named_aggregates.filter_of_function(), columns[self._pipeline.event_time]
-        assert isinstance(times, Longs)
-        rows = [keys, times.values]
+        filters = self._pipeline.named_aggregates.filter_of_function()
+        rows = [keys, values_of(columns, self._pipeline.event_time)]
         for aggregate in self._ordered:
             is_reading = ~is_null(columns[aggregate.field])
             if aggregate.where is not None:
@@ -89,13 +95,18 @@ class SeenEvents:
 
 
 def find_reach(
-    pipeline: PlannedPipeline, entries: Table, rows: Rows, row_keys: I64, events: SeenEvents, memory: Memory | None
-) -> Reach:
+    pipeline: PlannedPipeline,
+    entries: Table,
+    rows: Rows,
+    row_keys: I64,
+    events: SeenEvents,
+    baseline_times: BaselineTimes | None,
+) -> EntryReach:
     """Return the reach of entries, from the rows and events that a recomputation has found around them."""
     window, keys = pipeline.window, entries["key"]
     first, last = entries["first"], np.maximum(entries["last"], entries["reach"])
-    # An event at the very end of a session still joins it.
-    gap_ms, joins = (window.merge_gap_ms, 1) if window.is_merging else (0, 0)
+    # An event at the very end of a session still inclusive_end it.
+    gap_ms, inclusive_end = (window.merge_gap_ms, 1) if window.is_merging else (0, 0)
 
     def end_through(times: I64) -> I64:
         if not gap_ms:
@@ -110,24 +121,26 @@ def find_reach(
         needed_first = window.first_start(first)
     known_last, own_first = last, needed_first
     if readings := events.readings():
-        baseline = np.min([some.greatest_through(keys, needed_first - 1) for some in readings], axis=0)
-        needed_first = np.where(baseline > -ENDLESS, window.first_start(baseline), -ENDLESS)
+        preceding = np.min([some.greatest_through(keys, needed_first - 1) for some in readings], axis=0)
+        needed_first = np.where(preceding > -ENDLESS, window.first_start(preceding), -ENDLESS)
         following = np.array([some.least_after(keys, entries["last"]) for some in readings])
         known_last = np.maximum(last, np.where(following < ENDLESS, following, -ENDLESS).max(axis=0))
         last = np.maximum(last, following.max(axis=0))
-    if memory is not None:
-        needed_first = np.where(memory.known_from > -ENDLESS, np.minimum(own_first, memory.known_from), needed_first)
+    if baseline_times is not None:
+        needed_first = np.where(
+            baseline_times.known_from > -ENDLESS, np.minimum(own_first, baseline_times.known_from), needed_first
+        )
         newest = KeyTimes(row_keys, rows["start"]).greatest_through(keys, np.full(len(keys), ENDLESS))
-        has_caught_up = memory.right_from < ENDLESS
-        known_last = np.maximum(known_last, np.where(has_caught_up, memory.right_from - 1, newest))
+        has_caught_up = baseline_times.right_from < ENDLESS
+        known_last = np.maximum(known_last, np.where(has_caught_up, baseline_times.right_from - 1, newest))
         last = np.where(has_caught_up, known_last, ENDLESS)
     known_end = end_through(known_last)
-    return Reach(
-        first=first - joins,
+    return EntryReach(
+        first=first - inclusive_end,
         last=np.minimum(last + gap_ms, ENDLESS),
         known_last=known_last,
         needed_first=needed_first,
-        needed_last=np.where(last < ENDLESS, known_end - 1 + joins, ENDLESS),
+        needed_last=np.where(last < ENDLESS, known_end - 1 + inclusive_end, ENDLESS),
         own_end=end_through(entries["last"]),
         known_end=known_end,
     )

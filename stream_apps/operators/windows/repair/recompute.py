@@ -1,46 +1,41 @@
 """Recompute the rows of a job. They are a function of the log before the job's end offset, and of nothing else."""
 
-from collections.abc import Generator
 from dataclasses import replace
+from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns
+from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.records import I64, Column, Mask, RecordColumns
 from fluvial.engine.keys import key_spans, parse_integers
 from fluvial.engine.layout import EVENT, NO_TIME, Table
 from fluvial.engine.rows import Rows
 from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_VERSION
-from fluvial.stream_apps.gate import row_codes
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookup.enrichment import MATCHED_SINCE, MATCHED_UNTIL
-from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.operators.windows.repair.baselines import (
     choose_starts,
     continue_from,
     origins_of,
     right_again_at,
 )
-from fluvial.stream_apps.operators.windows.repair.lookup_changes import NEW_VERSIONS
+from fluvial.stream_apps.operators.windows.repair.job import WindowJob
 from fluvial.stream_apps.operators.windows.repair.pending import (
-    MOST_ENTRIES,
     blank_entries,
     halve_entry,
-    merge_entries,
-    new_entries,
 )
-from fluvial.stream_apps.operators.windows.repair.reach import Memory, Reach, SeenEvents, find_reach
+from fluvial.stream_apps.operators.windows.repair.reach import BaselineTimes, EntryReach, SeenEvents, find_reach
 from fluvial.stream_apps.operators.windows.repair.session_starts import MEMBERSHIP, SessionStarts
-from fluvial.stream_apps.operators.windows.repair.state import Job, Settlement
-from fluvial.stream_apps.operators.windows.row_selection import new_selection
-from fluvial.stream_apps.repair.corrections import Correction
-from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, TimeRanges, combine, find, hash_keys
-from fluvial.stream_apps.repair.slices import Read, Requests, Seek, SliceReader, StartRange, Surroundings
-from fluvial.stream_apps.repair.versions import Versions, row_groups, upstream_keys
-from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.repair.protocol import Correction, Outcome
+from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, combine, find, hash_keys
+from fluvial.stream_apps.repair.slices import Requests, SliceReader, StartRange, Surroundings
+from fluvial.stream_apps.repair.versions import Versions
 from fluvial.stream_apps.validation import reject_invalid_events, take_batch
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.stage import PartitionStage
 
 # Later than any event, but adding them to a time does not overflow int64.
 NEVER_LATE_MS = 1 << 60
@@ -56,15 +51,13 @@ def without_lateness(pipeline: PlannedPipeline) -> PlannedPipeline:
     return replace(pipeline, early_ms=0, lateness_ms=NEVER_LATE_MS, idle_timeout_ms=NEVER_IDLE_MS)
 
 
-class Recomputation:
-    """The work on one job. After all `requests` are carried out, publish ``corrections``, and then use `settlement`."""
+class WindowRecomputation:
+    """Recomputes the rows of a job whose entries are of the kind `KEY`."""
 
-    def __init__(self, job: Job, stage: PartitionStage, surroundings: Surroundings) -> None:
-        """``stage`` is only asked for what never changes, so it can continue meanwhile."""
-        self.corrections: list[Correction] = []
+    def __init__(self, job: WindowJob, stage: "PartitionStage", surroundings: Surroundings) -> None:
         self._job = job
         self._pipeline = job.pipeline
-        self._reader = SliceReader(stage, job.index, surroundings.available, surroundings.erased)
+        self._reader = SliceReader(stage, job.index, surroundings)
         self._ranges = [replayed for replayed in surroundings.ranges if replayed.generation > job.generation]
         self._rebuild = rebuild = stage.rebuilds.deployment.rebuilds.get(job.pipeline.name)
         self._rebuilt_from = stage.rebuilds.first_offset(job.pipeline.name)
@@ -74,85 +67,16 @@ class Recomputation:
         self._remaining = [blank_entries(0)]
         self._unrepairable = [blank_entries(0)]
         self._baselines: list[Table] = []
-        self._is_too_large = False
+        self._corrections: list[Correction] = []
 
-    def requests(self) -> Requests:
-        """Yield what has to be read."""
-        entries = self._job.entries
-        if not entries["is_row"][0]:
-            yield from self._recompute()
-        if len(rows := entries[entries["is_row"] == 1]):
-            yield from self._find_keys_of_rows(rows)
-        if len(versions := entries[entries["is_row"] == NEW_VERSIONS]):
-            yield from self._find_keys_of_versions(versions)
+    def run(self) -> Requests[Outcome]:
+        """Yield what has to be read, and return the corrected rows.
 
-    def settlement(self) -> Settlement:
-        """Return what has become of the job's entries."""
-        codes = [row_codes(self._pipeline.key, rows) for c in self.corrections for rows in (c.rows, c.deleted)]
-        return Settlement(
-            remaining=np.concatenate(self._remaining),
-            unrepairable=np.concatenate(self._unrepairable),
-            replaced=np.concatenate([np.zeros(0, np.int64), *codes]),
-            is_too_large=self._is_too_large,
-            baselines=self._baselines,
-        )
-
-    def _find_keys_of_rows(self, entries: Table) -> Requests:
-        """Replace the entries of corrected upstream rows by those of the keys that any version of them has had."""
-        job, pipeline = self._job, self._pipeline
-        rekey, selection = pipeline.rekey, _new_selection(job)
-        assert rekey is not None
-        ranges, parts = KeyRanges(entries["key"], entries["first"], entries["last"]), [blank_entries(0)]
-        nameless_times = [np.zeros(0, np.int64)]
-
-        def consume(records: RecordColumns, batch: StageBatch) -> bool:
-            batch, _ = selection.apply(records, _joined(job, batch))
-            rows, times = upstream_keys(batch, rekey), batch.events.longs(pipeline.event_time).values
-            nameless_times.append(np.unique(times[(batch.kind == EVENT) & ~rows.valid]))
-            copies = np.flatnonzero((batch.kind == EVENT) & ranges.contain(row_groups(rows.values, pipeline), times))
-            parts.append(
-                merge_entries(new_entries(_key_hashes(pipeline, batch)[copies], times[copies]), pipeline.window)
-            )
-            return True
-
-        yield from self._reader.read(entries["first"], entries["last"], 0, consume)
-        nameless = np.concatenate(nameless_times)
-        ambiguous = TimeRanges(nameless, nameless)
-        is_lost = self._reader.lacks_events(entries["first"], entries["last"], np.zeros(len(entries), np.int64))
-        is_lost |= ambiguous.overlap(entries["first"], entries["last"])
-        keys = merge_entries(np.concatenate(parts), pipeline.window)
-        self._replace_by_keys(entries, is_lost, keys[~ambiguous.overlap(keys["first"], keys["last"])])
-
-    def _find_keys_of_versions(self, entries: Table) -> Requests:
-        """Replace the entries of new versions of lookups by those of the keys that the changed events have had (R102)."""
-        pipeline, parts = self._pipeline, [blank_entries(0)]
-        assert self._job.join is not None
-        join = self._job.join.since(int(entries["key"].min()))
-
-        def consume(records: RecordColumns, batch: StageBatch) -> bool:
-            changed = join.changed_events(batch)
-            events, times = np.flatnonzero(changed.kind == EVENT), changed.events.longs(pipeline.event_time).values
-            keys = new_entries(_key_hashes(pipeline, changed)[events], times[events])
-            parts.append(merge_entries(keys, pipeline.window))
-            if sum(map(len, parts[1:])) > max(MOST_ENTRIES, len(parts[0])):
-                parts[:] = [merge_entries(np.concatenate(parts), pipeline.window)]
-            return True
-
-        yield from self._reader.read(entries["first"], entries["last"], 0, consume)
-        firsts = pipeline.window.first_start(entries["first"])
-        is_lost = self._reader.lacks_events(firsts, entries["last"], np.zeros(len(entries), np.int64))
-        self._replace_by_keys(entries, is_lost, merge_entries(np.concatenate(parts), pipeline.window))
-
-    def _replace_by_keys(self, entries: Table, is_lost: Mask, keys: Table) -> None:
-        # Only the total matters for the ledger.
-        each, rest = divmod(int(entries["events"][~is_lost].sum()), max(len(keys), 1))
-        keys["events"] = each + (np.arange(len(keys)) < rest)
-        self._remaining.append(keys)
-        self._unrepairable.append(entries[is_lost])
-
-    def _recompute(self) -> Requests:
+        Only the events show how far a session or the neighbouring readings extend. With a gap of 5 minutes, the margin around
+        an entry is 5 minutes at first, then 40, then 320, until it has the whole session.
+        """
         job, window = self._job, self._pipeline.window
-        unread = yield from self._without_lost_windows()
+        unread = yield from self._find_repairable()
         # Ordered aggregates need the readings around a window, unless a baseline has those before it.
         needs_neighbours = job.baselines is None and self._pipeline.named_aggregates.ordered()
         margin = window.length_ms if needs_neighbours or window.is_merging else 0
@@ -164,21 +88,13 @@ class Recomputation:
             starts = yield from self._choose_starts(unread, firsts)
             firsts = firsts if starts is None else starts["time"]
             lasts = np.minimum(window.last_end(newest + after) - 1, ENDLESS)
-            # Live windows do not see corrections, so they may have met a key later than the log has.
-            first_offset = 0 if self._pipeline.reads_rows else int(job.first_offsets[unread].min())
-            can_be_divided = len(job.entries) > 1 or len(halve_entry(job.entries, window)) > 1
-            windows = _Windows(job, KeyRanges(entries["key"], firsts, lasts), can_be_divided=can_be_divided)
-            if windows.versions is not None:
-                yield from self._reader.read(firsts, lasts, first_offset, windows.add_versions)
-                windows.versions.finish()
-            yield from self._reader.read(firsts, lasts, first_offset, windows.add)
+            windows = yield from self._read_windows(unread, firsts, lasts)
             if windows.is_too_large:
-                self._divide()
-                return
+                return self._divide()
             windows.add_previews()
-            memory = None if starts is None else self._remember(starts, entries, windows)
+            baseline_times = None if starts is None else self._continue_from_baselines(starts, entries, windows)
             rows, row_keys = windows.rows()
-            reach = find_reach(self._pipeline, entries, rows, row_keys, windows.events, memory)
+            reach = find_reach(self._pipeline, entries, rows, row_keys, windows.events, baseline_times)
             earliest, latest = self._reader.time_bounds()
             lacks_before = (reach.needed_first < firsts) & (firsts > earliest)
             lacks_after = (reach.needed_last > lasts) & (lasts < latest)
@@ -187,8 +103,24 @@ class Recomputation:
             before = np.minimum(np.where(lacks_before, WIDENING * before, before), 2 * ENDLESS)[~is_read]
             after = np.minimum(np.where(lacks_after, WIDENING * after, after), 2 * ENDLESS)[~is_read]
             unread = unread[~is_read]
+        remaining = np.concatenate(self._remaining)
+        unrepairable = np.concatenate(self._unrepairable)
+        return Outcome(remaining, unrepairable, self._corrections, corrected_state=self._baselines)
 
-    def _choose_starts(self, unread: I64, firsts: I64) -> Generator[Read | Seek, None, Table | None]:
+    def _read_windows(self, unread: I64, firsts: I64, lasts: I64) -> Requests["_Windows"]:
+        """Aggregate the events of the entries at the positions ``unread``, each in its range of time."""
+        job = self._job
+        # Live windows do not see corrections, so they may have met a key later than the log has.
+        first_offset = 0 if self._pipeline.reads_rows else int(job.first_offsets[unread].min())
+        can_be_divided = len(job.entries) > 1 or len(halve_entry(job.entries, job.pipeline.window)) > 1
+        windows = _Windows(job, KeyRanges(job.entries["key"][unread], firsts, lasts), can_be_divided=can_be_divided)
+        if windows.versions is not None:
+            yield from self._reader.read(firsts, lasts, first_offset, windows.add_versions)
+            windows.versions.finish()
+        yield from self._reader.read(firsts, lasts, first_offset, windows.add)
+        return windows
+
+    def _choose_starts(self, unread: I64, firsts: I64) -> Requests[Table | None]:
         """Return a baseline for each entry, at or before its time in ``firsts``; None if the pipeline needs none."""
         job, horizon = self._job, self._rebuild.horizon if self._rebuild else None
         if job.baselines is None:
@@ -204,15 +136,19 @@ class Recomputation:
         starts[is_cut] = origins_of(job.baselines, keys[is_cut])
         return starts
 
-    def _remember(self, starts: Table, entries: Table, windows: "_Windows") -> Memory:
+    def _continue_from_baselines(self, starts: Table, entries: Table, windows: "_Windows") -> BaselineTimes:
         """Let windows continue from their baselines, and correct the later ones."""
         assert self._job.baselines is not None
         corrected = continue_from(starts, self._job.baselines, windows.aggregation, windows.hashes())
         self._baselines.append(corrected)
-        return Memory(starts["time"], right_again_at(corrected, entries["key"], entries["last"]))
+        return BaselineTimes(starts["time"], right_again_at(corrected, entries["key"], entries["last"]))
 
-    def _without_lost_windows(self) -> Generator[Read | Seek, None, I64]:
-        """Return the entries whose own windows have all their events. A clock that stands still would be read for ever."""
+    def _find_repairable(self) -> Requests[I64]:
+        """Return the positions of the entries whose windows still have all their events in the log. Give up the others.
+
+        This precedes reading: a device whose clock stands still has events of one window all over the log, which every job
+        would read only to find that the oldest are deleted.
+        """
         entries, window = self._job.entries, self._pipeline.window
         firsts = window.first_start(entries["first"])
         lasts = window.last_end(np.maximum(entries["first"], entries["last"])) - 1
@@ -222,20 +158,24 @@ class Recomputation:
         return np.flatnonzero(~is_lost)
 
     def _complete_after(self, entries: Table) -> I64 | int:
-        """Return where a rebuild has begun, for the entries of windows that it has replaced: it must keep their corrections."""
+        """Return for each entry an offset before which its windows need no records.
+
+        The windows that a rebuild has replaced are complete from its first offset on, whatever was deleted before that.
+        """
         if self._rebuild is None or self._rebuild.deletes_from is None:
             return 0
         is_replaced = self._pipeline.window.first_start(entries["first"]) >= self._rebuild.deletes_from
         return np.where(is_replaced, self._rebuilt_from, 0)
 
-    def _divide(self) -> None:
+    def _divide(self) -> Outcome:
+        """Give the entries back for smaller jobs."""
         entries = self._job.entries
-        self._remaining = [entries.copy() if len(entries) > 1 else halve_entry(entries, self._pipeline.window)]
-        self._remaining[0]["is_due"] = 1
-        self._unrepairable, self.corrections, self._baselines, self._is_too_large = [blank_entries(0)], [], [], True
+        remaining = entries.copy() if len(entries) > 1 else halve_entry(entries, self._pipeline.window)
+        remaining["is_due"] = 1
+        return Outcome(remaining, unrepairable=entries[:0], is_too_large=True)
 
     def _conclude(
-        self, unread: I64, is_read: Mask, reach: Reach, windows: "_Windows", rows: Rows, row_keys: I64
+        self, unread: I64, is_read: Mask, reach: EntryReach, windows: "_Windows", rows: Rows, row_keys: I64
     ) -> None:
         """Add the corrections of the entries whose events have all been read."""
         job, window = self._job, self._pipeline.window
@@ -244,9 +184,9 @@ class Recomputation:
             reach.needed_first, reach.needed_last, job.first_offsets[unread], self._complete_after(entries)
         )
         first_start = reach.needed_first if window.is_merging else window.first_start(reach.first)
-        for kept in self._ranges:
-            if kept.is_kept:
-                is_lost |= (first_start < kept.end) & (reach.known_last >= kept.begin)
+        for starts in self._ranges:
+            if starts.is_kept:
+                is_lost |= (first_start < starts.end) & (reach.known_last >= starts.begin)
         self._unrepairable.append(entries[is_read & is_lost])
         is_done = is_read & ~is_lost
         if not is_done.any():
@@ -254,21 +194,21 @@ class Recomputation:
         # A live session keeps an event that was taken from its key, so its rows can outlast all recomputed sessions.
         ends = job.live_ends[unread]
         reach = replace(reach, own_end=np.maximum(reach.own_end, ends), known_end=np.maximum(reach.known_end, ends))
-        self._remaining.append(self._waiting(entries, closed, reach)[is_done & self._must_wait(closed, reach)])
+        must_wait = (reach.known_end > closed) | (reach.last >= ENDLESS)
+        self._remaining.append(self._waiting(entries, closed, reach)[is_done & must_wait])
         affected = KeyRanges(entries["key"][is_done], reach.first[is_done], reach.last[is_done])
         keys, first_entry = np.unique(entries["key"], return_index=True)
         rows["final"][:] = rows["end"] <= closed[first_entry][find(keys, row_keys)]
         chosen = np.flatnonzero(affected.overlap(row_keys, rows["start"], rows["end"] - 1))
         columns = windows.aggregation.columns_with_states(rows.take(chosen))
         obsolete = windows.obsolete_rows(entries[is_done], affected, rows, row_keys, chosen)
-        self.corrections.append(Correction(job.pipeline, self._stamp(columns), self._stamp(obsolete)))
+        self._corrections.append(Correction(job.pipeline, self._stamp(columns), self._stamp(obsolete)))
 
-    def _must_wait(self, closed: I64, reach: Reach) -> Mask:
-        must_wait: Mask = (reach.known_end > closed) | (reach.last >= ENDLESS)
-        return must_wait
+    def _waiting(self, entries: Table, closed: I64, reach: EntryReach) -> Table:
+        """Return the entries that remain while corrected windows are open, whose live rows still lack the events (R94).
 
-    def _waiting(self, entries: Table, closed: I64, reach: Reach) -> Table:
-        """Return the entries as they wait for open windows."""
+        With hourly windows closed through 11:00, an entry of 10:20 that reaches 11:10 now begins at 11:00, and wakes at 12:00.
+        """
         window, waiting = self._pipeline.window, entries.copy()
         waiting["events"], waiting["reach"] = 0, reach.known_last
         undone = np.maximum(entries["first"], closed)
@@ -283,9 +223,8 @@ class Recomputation:
 
     def _stamp(self, columns: dict[str, Column]) -> dict[str, Column]:
         """Give rows a write timestamp above those of all live rows and replays so far (R90)."""
-        job, window_start = self._job, columns["window_start"]
-        assert isinstance(window_start, Longs)
-        starts = window_start.values
+        job = self._job
+        starts = values_of(columns, "window_start")
         generation = np.full(len(starts), job.generation)
         for replayed in self._ranges:
             is_inside = (starts >= replayed.begin) & (starts < replayed.end)
@@ -300,12 +239,12 @@ class Recomputation:
 class _Windows:
     """Windows that never close, over the events of some keys and times."""
 
-    def __init__(self, job: Job, ranges: KeyRanges, *, can_be_divided: bool) -> None:
+    def __init__(self, job: WindowJob, ranges: KeyRanges, *, can_be_divided: bool) -> None:
         self._job = job
         self._pipeline = pipeline = job.pipeline
         self._ranges = ranges
         self._can_be_divided = can_be_divided
-        self._selection = _new_selection(job)
+        self._selection = job.new_selection()
         self.aggregation = Aggregation(
             without_lateness(pipeline),
             partition=job.partition,
@@ -315,24 +254,26 @@ class _Windows:
         self.events = SeenEvents(pipeline)
         self._starts = SessionStarts(pipeline.window.merge_gap_ms) if pipeline.window.is_merging else None
         self.versions = Versions(pipeline.rekey, job.generation) if pipeline.rekey and pipeline.reads_rows else None
-        # int64[2, n]: key id and time of copies that a correction has replaced, and of events as they were once joined.
+        # int64[2, n]: key id and time of copies that a correction has replaced, and of events as they were once enriched.
         self._superseded = [np.zeros((2, 0), np.int64)]
         self.is_too_large = False
 
     def add_versions(self, records: RecordColumns, batch: StageBatch) -> bool:
+        """Note which copies are corrected, in a pass before `add`. Return True, to read on."""
         assert self.versions is not None
         self.versions.add(batch)
         return True
 
     def add(self, records: RecordColumns, batch: StageBatch) -> bool:
-        join = self._job.join
+        """Aggregate the events of a batch that are in the ranges. Return whether there is memory for more."""
+        enrichment = self._job.enrichment
         copies = self._selection.filter_copies(records, batch)
-        batch = self._select(_joined(self._job, copies))
-        if join is not None and len(join.former) and self._pipeline.is_selected_by_join:
-            changed = join.changed_events(copies)
+        batch = self._select(self._job.enrich(copies))
+        if enrichment is not None and len(enrichment.former) and self._pipeline.is_selected_by_join:
+            changed = enrichment.changed_events(copies)
             self._note_superseded(changed, self._find_needed(changed)[1])
             if self._starts is not None:
-                self._starts.add(self._memberships(self._select(join.all_matches(copies))))
+                self._starts.add(self._memberships(self._select(enrichment.all_matches(copies))))
         elif self._starts is not None:
             self._starts.add(self._memberships(batch))
         keys, is_needed = self._find_needed(batch)
@@ -348,8 +289,8 @@ class _Windows:
         if (previews := self._job.previews) is not None:
             self._fold(previews, *self._find_needed(previews))
 
-    def _select(self, joined: StageBatch) -> StageBatch:
-        return reject_invalid_events(self._pipeline, apply_functions(self._pipeline, joined))[0]
+    def _select(self, enriched: StageBatch) -> StageBatch:
+        return reject_invalid_events(self._pipeline, apply_functions(self._pipeline, enriched))[0]
 
     def _memberships(self, batch: StageBatch) -> Table:
         """Return the `MEMBERSHIP` of each needed event."""
@@ -412,7 +353,7 @@ class _Windows:
 
     def _find_needed(self, batch: StageBatch) -> tuple[I64, Mask]:
         """Return the hash of each record's key, and which records are events in the ranges."""
-        keys, times = _key_hashes(self._pipeline, batch), batch.events.longs(self._pipeline.event_time).values
+        keys, times = self._job.keys_and_times(batch)
         return keys, (batch.kind == EVENT) & self._ranges.contain(keys, times)
 
     def _note_superseded(self, batch: StageBatch, is_superseded: Mask) -> None:
@@ -423,15 +364,3 @@ class _Windows:
     def hashes(self) -> I64:
         """Return the hash of each key, by id."""
         return hash_keys(self.aggregation.key_columns(np.arange(self.aggregation.key_count)))
-
-
-def _new_selection(job: Job) -> Selection:
-    return new_selection(job.pipeline, "keep", generation=job.generation, upstream_partitions=job.upstream_partitions)
-
-
-def _joined(job: Job, batch: StageBatch) -> StageBatch:
-    return batch if job.join is None else job.join.current.apply(batch)
-
-
-def _key_hashes(pipeline: PlannedPipeline, batch: StageBatch) -> I64:
-    return hash_keys(key_spans(batch.events.columns, pipeline.key))

@@ -1,94 +1,44 @@
 """What a pipeline remembers for repairs in one partition. Checkpoints store it with the windows."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import I64, Column, EventColumns, Mask, RecordColumns
+from fluvial.columnar.columns import values_of
+from fluvial.columnar.records import I64, Column, Mask, RecordColumns
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import Table
 from fluvial.engine.session_windows import SessionWindows
-from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, store_table, with_prefix
+from fluvial.engine.snapshots import SnapshotBuffer, State, field_names, part_of, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_ROW
-from fluvial.stream_apps.gate import OutputGate
+from fluvial.stream_apps.gate import OutputGate, row_codes
 from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.operators.windows.repair import pending
-from fluvial.stream_apps.operators.windows.repair.baselines import Baselines
-from fluvial.stream_apps.operators.windows.repair.lookup_changes import EnrichmentHistory, FormerPositions
+from fluvial.stream_apps.operators.windows.repair.affected_keys import find_affected_keys
+from fluvial.stream_apps.operators.windows.repair.baselines import BaselineHistory
+from fluvial.stream_apps.operators.windows.repair.job import WindowJob
+from fluvial.stream_apps.operators.windows.repair.lookup_changes import FormerPositions
 from fluvial.stream_apps.operators.windows.repair.missed import partly_late, starts_session
+from fluvial.stream_apps.operators.windows.repair.pending import EntryKind
 from fluvial.stream_apps.operators.windows.repair.reach import has_long_memory
-from fluvial.stream_apps.repair.index import TimeIndex, entries_of
+from fluvial.stream_apps.operators.windows.repair.recompute import WindowRecomputation
+from fluvial.stream_apps.repair.index import TimeIndex
+from fluvial.stream_apps.repair.protocol import Correction, Job, Outcome
+from fluvial.stream_apps.repair.queue import RepairQueue, first_offset_of
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, find, hash_keys
+from fluvial.stream_apps.repair.slices import Requests, SliceReader, Surroundings
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction, row_groups
 
-# The most entries of one job. There are fewer if their windows need too much memory.
-MOST_ENTRIES_PER_JOB = 50_000
+if TYPE_CHECKING:
+    from fluvial.stream_apps.stage import PartitionStage
 
 
-@dataclass(frozen=True, slots=True)
-class Job:
-    """Entries to repair as of the end of ``index``, and what the live windows knew then.
-
-    Attributes:
-        pipeline: the pipeline.
-        partition: the partition of its source.
-        generation: that of its live rows.
-        exported: the aggregates whose states rollups merge.
-        upstream_partitions: of a rekeyed topic.
-        entries: `pending.PENDING` each.
-        closed_through: for each entry, the time through which the windows of its key are closed.
-        first_offsets: for each entry, an offset before which the pipeline has seen no event of its key.
-        index: a copy of the partition's index.
-        join: the lookups as of its end, if the pipeline has any.
-        outdated_from: for each entry, the earliest time at which any pending entry may change its key.
-        live_ends: for each entry, the end of the open live sessions that its events may have started.
-        baselines: those of the keys, if the pipeline has a long memory.
-        previews: the open windows of its source that count in its early rows (R49).
-    """
-
-    pipeline: PlannedPipeline
-    partition: int
-    generation: int
-    exported: frozenset[str]
-    upstream_partitions: int
-    entries: Table
-    closed_through: I64
-    first_offsets: I64
-    index: TimeIndex
-    outdated_from: I64
-    live_ends: I64
-    join: EnrichmentHistory | None = None
-    baselines: Table | None = None
-    previews: StageBatch | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class Settlement:
-    """What has become of the entries of a job, once its rows are published.
-
-    Attributes:
-        remaining: the entries that replace them. Their events are still pending.
-        unrepairable: the entries whose rows stay as they are.
-        replaced: the `gate.row_codes` of the rows that were corrected or deleted.
-        is_too_large: the windows did not fit into memory together, and nothing was done.
-        baselines: corrected ones, which replace those of the job.
-    """
-
-    remaining: Table
-    unrepairable: Table
-    replaced: I64
-    is_too_large: bool = False
-    baselines: Sequence[Table] = ()
-
-
-class WindowRepairs:
-    """The index of a partition, and what is to be repaired in it. Not thread-safe."""
+class WindowRepairs(RepairQueue):
+    """The outdated rows of a pipeline in one partition. The operator reports each batch to the `note_` methods."""
 
     def __init__(
         self,
@@ -96,47 +46,43 @@ class WindowRepairs:
         exported: frozenset[str],
         upstream_partitions: int,
         gate: OutputGate,
-        join: LiveEnrichment | None = None,
+        enrichment: LiveEnrichment | None = None,
         previews: Previews | None = None,
     ) -> None:
+        super().__init__(pending.PENDING, aggregation.pipeline.event_time)
         self._aggregation = aggregation
         self._pipeline = aggregation.pipeline
-        self.reads_rows = self._pipeline.reads_rows
-        self.finds_keys_first = self.reads_rows or join is not None
+        self._reads_rows = self._pipeline.reads_rows
+        self.finds_keys_first = self._reads_rows or enrichment is not None
         self._exported = exported
         self._upstream_partitions = upstream_partitions
-        self._index = TimeIndex()
         if self._pipeline.is_selected_by_join:  # a key may get events from before the live windows met it
             self._index.unread_from = 0
-        self._former_positions = None if join is None else FormerPositions(join)
-        self._baselines = Baselines(aggregation) if has_long_memory(self._pipeline) else None
+        self._former_positions = None if enrichment is None else FormerPositions(enrichment)
+        self._baselines = BaselineHistory(aggregation) if has_long_memory(self._pipeline) else None
         self._previews = previews
-        self._entries = self._taken = pending.blank_entries(0)
-        self._added: list[Table] = []
-        self._added_count = 0
         self._has_waiting_entries = False
         self._gate = gate
         # The number of known keys before each batch that brought new ones, and its first offset.
         self._births: list[tuple[int, int]] = []
         self._key_count = 0
         self._hashes = np.zeros(0, np.int64)
-        self._lacks_index = self._has_taken_rows = False
-        self._job_size = MOST_ENTRIES_PER_JOB
+        self._lacks_index = self._is_finding_keys = False
         self._next_time = -ENDLESS
-        self.repaired = self.unrepairable = self.pending = 0
 
     # --- what the live windows report
 
     def note_batch(self, records: RecordColumns, batch: StageBatch) -> None:
         """Index the valid records of a batch, and note the corrections of upstream rows among them."""
-        first_offset = int(records.offset[0]) if len(records) else records.next_offset
-        self._index.advance(first_offset, records.next_offset, is_unread=not self._lacks_index)
-        self._lacks_index = False
-        self._index.add(entries_of(batch, self._pipeline.event_time))
+        first_offset = first_offset_of(records)
+        if self._lacks_index:  # the pipeline has processed the offsets that are missing in the index
+            self._index.advance(first_offset, first_offset, is_unread=False)
+            self._lacks_index = False
+        super().note_batch(records, batch)
         if self._aggregation.key_count > self._key_count and self._index.unread_from:
             self._births.append((self._key_count, first_offset))
             self._key_count = self._aggregation.key_count
-        if self.reads_rows:
+        if self._reads_rows:
             self._add(self._corrected_rows(batch))
 
     def note_forgotten_keys(self) -> None:
@@ -157,9 +103,9 @@ class WindowRepairs:
             self._add(self._former_positions.note(changes, int(self._index.slices["last"].max())))
 
     def repeat(self, batch: StageBatch, aggregated: Aggregated, partition_time: int) -> None:
-        """Note what other windows of the same pipeline lack after an old batch, without counting it again."""
+        """Note the missed events of a batch that is processed again for a new operator. The ledger has already counted them."""
         parts = [_missed_events(aggregated, partition_time)]
-        parts += [self._corrected_rows(batch)] if self.reads_rows else []
+        parts += [self._corrected_rows(batch)] if self._reads_rows else []
         for entries in parts:
             entries["events"] = 0
             self._add(entries)
@@ -169,19 +115,20 @@ class WindowRepairs:
         if not self._has_waiting_entries and not len(self._taken):
             return None
         keys = hash_keys(key_spans(columns, self._pipeline.key))
-        rows, distinct_keys = EventColumns(columns, np.ones(len(keys), np.bool_), ()), np.unique(keys)
-        start, end = (rows.longs(name).values for name in ("window_start", "window_end"))
+        distinct_keys = np.unique(keys)
+        starts = values_of(columns, "window_start")
+        ends = values_of(columns, "window_end")
         is_outdated = np.zeros(len(keys), np.bool_)
         for entries in (self._entries, self._taken):
             woken = np.flatnonzero(find(distinct_keys, entries["key"]) >= 0)
             entries["is_due"][woken] = 1
-            corrected = entries[woken]
-            is_outdated |= KeyRanges(*(corrected[f] for f in ("key", "first", "reach"))).overlap(keys, start, end - 1)
+            corrected = KeyRanges(entries["key"][woken], entries["first"][woken], entries["reach"][woken])
+            is_outdated |= corrected.overlap(keys, starts, ends - 1)
         return is_outdated
 
     def repairing_keys(self) -> I64:
         """Return the hashes of the keys whose repair is due or running."""
-        self._merge()
+        self._merge_added()
         due = self._entries[self._is_due(self._entries)]
         return np.concatenate([due["key"], self._taken["key"]])
 
@@ -189,116 +136,96 @@ class WindowRepairs:
         rows, events = np.flatnonzero(is_correction(batch, self._aggregation.generation)), batch.events
         times = events.longs(self._pipeline.event_time).values[rows]
         entries = pending.new_entries(row_groups(events.longs(UPSTREAM_ROW).values[rows], self._pipeline), times)
-        entries["is_row"], entries["events"] = 1, events.longs("upstream_index").values[rows] != RETRACTION
+        entries["kind"], entries["events"] = (
+            EntryKind.UPSTREAM_ROWS,
+            events.longs("upstream_index").values[rows] != RETRACTION,
+        )
         return entries
 
     def _add(self, entries: Table) -> None:
-        if not len(entries):
-            return
-        self._added.append(entries)
-        self._added_count += len(entries)
-        self.pending += int(entries["events"].sum())
+        super()._add(entries)
         if self._added_count > max(pending.MOST_ENTRIES, len(self._entries)):
-            self._merge()
+            self._merge_added()
 
-    def _merge(self) -> None:
-        if self._added:
-            entries = np.concatenate([self._entries, *self._added])
-            self._entries = pending.merge_entries(entries, self._pipeline.window)
-            self._added, self._added_count = [], 0
+    def _merge_entries(self, entries: Table) -> Table:
+        return pending.merge_entries(entries, self._pipeline.window)
 
     # --- jobs
 
     @property
-    def due(self) -> int:
-        """About how many entries have to be recomputed now. Safe to call while a batch is processed."""
-        entries = self._entries
-        return self._added_count + len(self._taken) + (int(self._is_due(entries).sum()) if len(entries) else 0)
-
-    @property
-    def next_offset(self) -> int:
-        """The offset before which a job would include all events."""
-        return self._index.end
-
-    @property
     def counts(self) -> dict[str, int]:
-        """The ledger's part, without what is 0: late events and corrections by their outcome, and the entries that are `due`."""
-        counts = {
-            "repaired": self.repaired,
-            "repair_pending": self.pending,
-            "unrepairable": self.unrepairable,
-            "repair_due": self.due or self._gate.dirty_rows,
-        }
-        return {name: count for name, count in counts.items() if count}
+        counts = super().counts
+        if self._gate.dirty_rows:
+            counts.setdefault("repair_due", self._gate.dirty_rows)
+        return counts
 
-    def take_job(self) -> Job | None:
-        """Return the next job; None if nothing is due. An earlier job that was not settled is given up."""
-        self.give_up_job()
-        self._merge()
-        entries = self._entries
+    def _prioritize(self, entries: Table) -> I64:
         due = np.flatnonzero(self._is_due(entries))
         if not len(due):
-            return None
-        # The two kinds take turns, so that a stream of corrections does not keep their keys waiting.
-        is_row = entries["is_row"][due] != 0
-        self._has_taken_rows = bool(is_row.all() or (is_row.any() and not self._has_taken_rows))
-        due = due[is_row == self._has_taken_rows]
-        # Neighbours in time share the slices of the log. Taking turns keeps a flood from delaying other times for ever.
+            return due
+        # Finding keys and recomputing take turns, so that a stream of corrections does not keep their keys waiting.
+        lacks_key = entries["kind"][due] != EntryKind.KEY
+        self._is_finding_keys = bool(lacks_key.all() or (lacks_key.any() and not self._is_finding_keys))
+        due = due[lacks_key == self._is_finding_keys]
+        # Neighbours in time share the slices of the log. Jobs go round through the times, so a flood at one starves no other:
+        # after a job that ended at 10:00, the order is 11:00, 12:00, 09:00.
         times = entries["first"][due]
-        due = due[np.lexsort((times, times < self._next_time))[: self._job_size]]
-        self._taken, self._entries = entries[due], np.delete(entries, due)
-        self._taken["is_due"] = 0
-        keys = self._taken["key"]
+        return due[np.lexsort((times, times < self._next_time))]
+
+    def _new_job(self, entries: Table, index: TimeIndex) -> WindowJob:
+        # `note_rows` sets it again for the keys that get live rows during the job.
+        self._taken["is_due"] = entries["is_due"] = 0
+        keys = entries["key"]
         key_ids = self._key_ids(keys)
         closed_through = self._aggregation.closed_for(key_ids)
-        return Job(
+        return WindowJob(
             pipeline=self._pipeline,
             partition=self._aggregation.partition,
             generation=self._aggregation.generation,
             exported=self._exported,
             upstream_partitions=self._upstream_partitions,
-            entries=self._taken.copy(),
+            entries=entries,
             closed_through=closed_through,
             first_offsets=self._first_offsets(key_ids),
-            index=self._index.copy(),
-            join=None if self._former_positions is None else self._former_positions.for_job(),
-            outdated_from=self._taken["first"].copy() if self._baselines is None else _outdated_from(keys, entries),
-            live_ends=self._live_ends(key_ids, self._taken["last"]),
+            index=index,
+            enrichment=None if self._former_positions is None else self._former_positions.for_job(),
+            outdated_from=entries["first"] if self._baselines is None else _outdated_from(keys, self._with_taken()),
+            live_ends=self._live_ends(key_ids, entries["last"]),
             baselines=None if self._baselines is None else self._baselines.of_keys(keys, closed_through),
             previews=None if self._previews is None else self._previews.as_events(),
         )
 
-    def settle(self, index: TimeIndex, settlement: Settlement) -> None:
-        """Replace the entries of the last job, whose rows Kafka has acknowledged. ``index`` is that of the job."""
-        remaining, taken = settlement.remaining.copy(), self._taken
-        remaining["is_due"] |= np.isin(remaining["key"], taken["key"][taken["is_due"] == 1])
-        finished = int(taken["events"].sum() - remaining["events"].sum())
-        lost = settlement.unrepairable
-        unrepairable = int(lost["events"].sum())
-        self.pending -= finished
-        self.repaired += finished - unrepairable
+    def recompute(self, job: WindowJob, stage: "PartitionStage", surroundings: Surroundings) -> Requests[Outcome]:
+        if job.entries["kind"][0] == EntryKind.KEY:
+            return WindowRecomputation(job, stage, surroundings).run()
+        return find_affected_keys(job, SliceReader(stage, job.index, surroundings))
+
+    def settle(self, job: Job, outcome: Outcome) -> None:
+        woken_keys = self._taken["key"][self._taken["is_due"] == 1]
+        outcome.remaining["is_due"] |= np.isin(outcome.remaining["key"], woken_keys)
+        super().settle(job, outcome)
         # The events of an open window count as repaired, although its final row may turn out to be beyond repair.
-        self.unrepairable += unrepairable + int(((lost["events"] == 0) & (lost["reach"] > -ENDLESS)).sum())
-        self._taken, self._entries = taken[:0], np.concatenate([self._entries, remaining])
+        lost = outcome.unrepairable
+        self.unrepairable += int(((lost["events"] == 0) & (lost["reach"] > -ENDLESS)).sum())
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
         if self._former_positions is not None:
             self._former_positions.forget_settled(np.concatenate([self._entries, *self._added]))
-        if self._baselines is not None and settlement.baselines:
-            self._baselines.add(np.concatenate(settlement.baselines))
-        self._gate.discard(settlement.replaced, index.end)
-        if len(self._index.blanks):
-            self._index.learn(index)
-        if settlement.is_too_large:
-            self._job_size = max(len(taken) // 2, 1)
-        else:
-            self._job_size = min(self._job_size + self._job_size // 4 + 1, MOST_ENTRIES_PER_JOB)
-            self._next_time = int(taken["first"][-1]) + 1
+        if self._baselines is not None and outcome.corrected_state:
+            self._baselines.add(np.concatenate(outcome.corrected_state))
+        for correction in outcome.corrections:
+            assert isinstance(correction, Correction)
+            for rows in (correction.rows, correction.deleted):
+                self._gate.discard(row_codes(self._pipeline.key, rows), job.index.end)
+        if not outcome.is_too_large:
+            self._next_time = int(job.entries["first"][-1]) + 1
 
-    def give_up_job(self) -> None:
-        """Make the entries of the last job due again, unless it was settled."""
-        if len(self._taken):
-            self._taken["is_due"] = 1
-            self._taken, self._entries = self._taken[:0], np.concatenate([self._entries, self._taken])
+    def _with_taken(self) -> Table:
+        entries = np.concatenate([self._entries, self._taken])
+        entries["is_due"][len(self._entries) :] = 1
+        return entries
+
+    def _count_due(self, entries: Table) -> int:
+        return int(self._is_due(entries).sum()) if len(entries) else 0
 
     def _is_due(self, entries: Table) -> Mask:
         is_due: Mask = entries["is_due"] == 1
@@ -337,13 +264,9 @@ class WindowRepairs:
     # --- checkpoints
 
     def state(self, buffer: SnapshotBuffer) -> State:
-        """Return a copy of the state, in which the entries of a running job are due."""
-        self._merge()
-        entries = np.concatenate([self._entries, self._taken])
-        entries["is_due"][len(self._entries) :] = 1
         return {
-            **store_table("pending", entries, buffer),
-            **with_prefix("index", self._index.state(buffer)),
+            **super().state(buffer),
+            "pending.fields": field_names(pending.STORED_FIELDS),
             **with_prefix("withheld", self._gate.state()),
             **({} if self._former_positions is None else self._former_positions.state(buffer)),
             **({} if self._baselines is None else self._baselines.state(buffer)),
@@ -361,20 +284,21 @@ class WindowRepairs:
             self._index.advance(end, end, is_unread=False)
             self._lacks_index = True
             return
-        self._entries = pending.load_entries(arrays, "pending")
+        super().restore(arrays)
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
-        self._index.restore(part_of("index", arrays))
         self._gate.restore(part_of("withheld", arrays))
         if self._former_positions is not None:
             self._former_positions.restore(arrays)
         self._births = [(count, offset) for count, offset in arrays["births"].tolist()]
-        self.repaired, self.unrepairable, self._lacks_index = arrays["counts"].tolist()
-        self.pending = int(self._entries["events"].sum())
+        _, _, self._lacks_index = arrays["counts"].tolist()
+
+    def _load_entries(self, arrays: Mapping[str, NDArray[Any]]) -> Table:
+        return pending.load_entries(arrays, "pending")
 
 
 def _outdated_from(keys: I64, entries: Table) -> I64:
     """Return the earliest time of the entries of each key, and of those whose keys are not known yet."""
-    is_of_key = entries["is_row"] == 0
+    is_of_key = entries["kind"] == EntryKind.KEY
     firsts = KeyTimes(entries["key"][is_of_key], entries["first"][is_of_key])
     earliest = firsts.least_after(keys, np.full(len(keys), -ENDLESS))
     return np.minimum(earliest, int(entries["first"][~is_of_key].min(initial=ENDLESS)))

@@ -35,6 +35,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators.copy import repartition
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.operators.windows.repair import pending, recompute
+from fluvial.stream_apps.operators.windows.repair.reach import has_long_memory
 from fluvial.stream_apps.repair import index
 from fluvial.stream_apps.repair.slices import StartRange
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
@@ -153,6 +154,21 @@ def test_baselines_grow_with_the_logarithm_of_a_key_s_age() -> None:
     assert 8 <= len(stage.state()["components"]["hours"]["arrays"]["repairs.baselines"]) <= 20
 
 
+class Consumption(Increase):
+    pass
+
+
+class ShortConsumption(Increase):
+    def has_long_memory(self) -> bool:
+        return False
+
+
+@pytest.mark.parametrize(("kind", "is_long"), [(Increase, False), (Consumption, True), (ShortConsumption, False)])
+def test_an_aggregate_says_whether_its_repair_needs_baselines(kind: type[Increase], is_long: bool) -> None:
+    (pipeline,) = Catalog([Declaration(replace(HOURS, aggregates={"n": kind("value")}))]).pipelines
+    assert has_long_memory(pipeline) == is_long
+
+
 @pytest.mark.parametrize("lost", ["baselines", "records"])
 def test_without_a_usable_baseline_a_repair_reads_what_remains_of_the_history(
     lost: str, monkeypatch: pytest.MonkeyPatch
@@ -180,7 +196,7 @@ def test_a_broken_clock_does_not_make_other_repairs_read_its_batches() -> None:
 
 def test_a_flood_keeps_the_pending_list_and_the_index_short_and_is_repaired_in_parts(monkeypatch) -> None:
     monkeypatch.setattr(pending, "MOST_ENTRIES", 20)
-    monkeypatch.setattr(index, "MOST_ENTRIES", 64)
+    monkeypatch.setattr(index, "MOST_SLICES", 64)
     worker = SteppedWorker(Declaration(HOURS))
     worker.send(readings([60 * 600]))
     minutes = np.random.default_rng(1).permutation(60 * 500)[:1_500]
@@ -191,7 +207,7 @@ def test_a_flood_keeps_the_pending_list_and_the_index_short_and_is_repaired_in_p
     assert len(stage.state()["components"]["hours"]["arrays"]["repairs.index.slices"]) <= 64
     jobs = []
     monkeypatch.setattr(recompute, "MOST_STATE_BYTES", 30_000)
-    monkeypatch.setattr(recompute.Recomputation, "_divide", noting(recompute.Recomputation._divide, jobs))
+    monkeypatch.setattr(recompute.WindowRecomputation, "_divide", noting(recompute.WindowRecomputation._divide, jobs))
 
     worker.repair()
 
