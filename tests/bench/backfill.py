@@ -21,7 +21,7 @@ from expected_rows import WrongRowsError
 from releases import THIS_RELEASE
 from sensor_tables import check_tables
 
-from fluvial.correct.replay.writing import result_table
+from fluvial.correct.replay.arrow_rows import result_table
 from fluvial.producers.simulation import SimulationRequest, plan_simulation
 
 READINGS = "iot.readings"

@@ -24,7 +24,7 @@ from nexmark_pipelines import BIDS
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
-from fluvial.correct.replay.writing import result_table
+from fluvial.correct.replay.arrow_rows import result_table
 from fluvial.engine.keys import record_keys
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings

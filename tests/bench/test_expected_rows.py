@@ -7,7 +7,7 @@ from expected_rows import differences, query
 from nexmark_bids import generate_bids
 
 from fluvial import testing
-from fluvial.correct.replay.writing import result_table
+from fluvial.correct.replay.arrow_rows import result_table
 from fluvial.parsing.timestamps import ms_from_datetime
 
 EXPECTED = [{"key": 1, "sum": 3.0, "p50": 100.0, "winner": [7, 8]}]

@@ -10,9 +10,9 @@ from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime
 
 if TYPE_CHECKING:
     from fluvial.correct.replay.plan import ReplayPlan
-    from fluvial.correct.replay.recompute import Lateness
+    from fluvial.correct.replay.ranges import Lateness
     from fluvial.correct.replay.run import ReplaySummary
-    from fluvial.correct.replay.side_tables import SideTableComparison
+    from fluvial.correct.replay.side_comparison import SideTableComparison
 
 # The rows are published, but no sink has written them.
 EXIT_NOT_IN_TABLE = 3
@@ -247,7 +247,8 @@ def promote(
 
     from fluvial.cli.console import progress
     from fluvial.cli.settings import settings_for
-    from fluvial.correct.replay.side_tables import drop_side_table, promote_rows, wait_for_table
+    from fluvial.correct.replay.promotion import promote_rows, wait_for_table
+    from fluvial.correct.replay.side_tables import drop_side_table
     from fluvial.stream_apps.loading import load_catalog
 
     settings = settings_for({})
@@ -281,7 +282,7 @@ def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "S
     from datetime import UTC, datetime
 
     from fluvial.cli.settings import settings_for
-    from fluvial.correct.replay.side_tables import compare_side_table
+    from fluvial.correct.replay.side_comparison import compare_side_table
     from fluvial.parsing.timestamps import parse_time
 
     now = datetime.now(UTC)
@@ -292,7 +293,7 @@ def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "S
 def _show_comparison(found: "SideTableComparison", limit: int) -> None:
     from fluvial.cli.console import columns
 
-    f, name = found.found, found.table.name
+    f, name = found.differences, found.table.name
     typer.echo(
         f"{name} and {found.side}, windows from {iso_from_ms(found.span.begin)} to {iso_from_ms(found.span.end)}:"
     )
@@ -324,7 +325,7 @@ def _cell(value: object) -> str:
 
 def _as_json(found: "SideTableComparison", limit: int) -> dict[str, object]:
 
-    f = found.found
+    f = found.differences
     differing = [
         {
             "key": list(c.key), "window_start": iso_from_ms(c.window_start), "column": c.column,

@@ -26,8 +26,9 @@ from fluvial import (
     Tumbling,
     testing,
 )
-from fluvial.correct.replay.latest import LatestReplay
-from fluvial.correct.replay.recompute import WindowRange
+from fluvial.correct.replay.drivers.choice import new_driver
+from fluvial.correct.replay.drivers.task import ReplayTask
+from fluvial.correct.replay.ranges import WindowRange
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation
@@ -86,10 +87,10 @@ def test_engine_and_replay_write_the_rows_of_the_oracle(log: Any, data: st.DataO
     dead = {record.offset for record in expected.dead}
     records = [record for record in log.records if record.offset not in dead]
     aggregation, rows = Aggregation(pipeline, partition=0, upstream_partitions=upstream), []
-    replay = LatestReplay(pipeline, 0, WindowRange(0, 5), upstream)
+    replay = new_driver(ReplayTask(pipeline, WindowRange(0, 5), "unlimited", {}, upstream_partitions=upstream))
     for batch in cut(records, data.draw(batchings(len(records)))):
         assert not len(aggregation.process(batch_of(batch, FIELDS, pipeline)).late.record)
-        replay.process(batch_of(batch, FIELDS, pipeline))
+        replay.process(0, batch_of(batch, FIELDS, pipeline))
         if data.draw(st.booleans(), "publish"):
             rows += rows_of(held) if (held := aggregation.take_held_rows()) else []
         if data.draw(st.booleans(), "restart"):
@@ -103,7 +104,7 @@ def test_engine_and_replay_write_the_rows_of_the_oracle(log: Any, data: st.DataO
     table = as_table(pipeline, expected.rows).values()
     assert in_bits(as_table(pipeline, rows).values()) == in_bits(table)
     assert aggregation.windows.counts == {name: getattr(expected.ledger, name) for name in aggregation.windows.counts}
-    replayed = as_table(pipeline, rows_of(replay.columns(0))).values()
+    replayed = as_table(pipeline, rows_of(replay.finish(0).columns)).values()
     assert in_bits(replayed) == in_bits(row for row in table if 0 <= row["window_start"] < 5)
 
 

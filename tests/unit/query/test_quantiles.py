@@ -19,9 +19,10 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.columnar.columns import doubles, repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
-from fluvial.correct.replay.recompute import WindowRange
-from fluvial.correct.replay.side_tables import SideTableComparison
-from fluvial.correct.replay.writing import compare_rows, plain_table
+from fluvial.correct.replay.arrow_rows import plain_table
+from fluvial.correct.replay.comparison import compare_rows
+from fluvial.correct.replay.ranges import WindowRange
+from fluvial.correct.replay.side_comparison import SideTableComparison
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.pipelines import AGGREGATES, Declaration, Pipeline
 from fluvial.declare.tables import Table

@@ -14,8 +14,8 @@ from fluvial.avro.encoder import Encoder
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import Column
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows, numbers
-from fluvial.correct.replay.recompute import WindowRange
-from fluvial.correct.replay.side_tables import as_columns
+from fluvial.correct.replay.arrow_rows import as_columns
+from fluvial.correct.replay.ranges import WindowRange
 from fluvial.log.versions import MAX_OFFSET
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan

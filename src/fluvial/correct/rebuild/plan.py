@@ -23,7 +23,7 @@ from fluvial.correct.rebuild.rebuilds import RebuildPlanner, widest
 from fluvial.correct.rebuild.replays import needs_written_rows, replays_to_repeat
 from fluvial.correct.rebuild.steps import Step, with_dependents
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
-from fluvial.correct.replay.recompute import WindowRange
+from fluvial.correct.replay.ranges import WindowRange
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey

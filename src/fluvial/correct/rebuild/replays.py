@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from fluvial.correct.replay.recompute import Lateness
+from fluvial.correct.replay.ranges import Lateness
 from fluvial.log.replays import DONE, PARTIAL, ReplayRecord
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline

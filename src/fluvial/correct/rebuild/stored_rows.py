@@ -10,8 +10,8 @@ from cassandra.metadata import protect_name
 
 from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.columnar.records import EARLIEST_MS, I64
-from fluvial.correct.replay.recompute import WindowRange
-from fluvial.correct.replay.writing import scan_rows
+from fluvial.correct.replay.ranges import WindowRange
+from fluvial.correct.replay.table_scan import scan_rows
 from fluvial.log.replays import ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline

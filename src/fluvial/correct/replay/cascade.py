@@ -8,7 +8,7 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.columnar.records import Column
-from fluvial.correct.replay.recompute import ALL_PARTITIONS
+from fluvial.correct.replay.ranges import ALL_PARTITIONS
 from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan

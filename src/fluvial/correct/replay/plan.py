@@ -7,7 +7,7 @@ from pathlib import Path
 
 from fluvial import __version__
 from fluvial.compiling.kernel_cache import kernel_digest, kernel_sources
-from fluvial.correct.replay.recompute import Lateness, WindowRange, event_times, overlapping_windows
+from fluvial.correct.replay.ranges import Lateness, WindowRange, event_times, overlapping_windows
 from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
 from fluvial.log.replays import ReplayError
@@ -116,10 +116,10 @@ def plan_replay(
         )
     span = overlapping_windows(pipeline, request.begin, request.end)
     notes = [_range_note(pipeline, request, span)]
-    why = _from_the_beginning(pipeline, request)
-    if why:
-        notes.append(f"{why}: the topic is read from its first record")
-    missing = _deleted(settings, pipeline, span, source)
+    reason_to_read_all = _reason_to_read_all(pipeline, request)
+    if reason_to_read_all:
+        notes.append(f"{reason_to_read_all}: the topic is read from its first record")
+    missing = _find_deleted_records(settings, pipeline, span, source)
     if missing:
         partition, begins = missing
         message = f"retention has deleted records of {pipeline.source}[{partition}] that may belong to the range"
@@ -131,10 +131,10 @@ def plan_replay(
     if pipeline.named_aggregates.ordered() and not request.incomplete and any(f for f, _ in source.bounds.values()):
         notes.append("retention has deleted records: rows that have no earlier reading of their key remain unchanged")
     stretches = {}
-    for p, (first, end) in source.bounds.items():
-        found = source.since[p]
-        start = first if why else end if found is None else max(found[0], first)
-        stretches[p] = (min(start, end), end)
+    for partition, (first, end) in source.bounds.items():
+        first_record = source.since[partition]
+        start = first if reason_to_read_all else end if first_record is None else max(first_record[0], first)
+        stretches[partition] = (min(start, end), end)
     if request.archive is not None:
         notes.append(f"reading the archive in {request.archive}: records after its end are not included")
     if request.across_partitions:
@@ -167,7 +167,7 @@ def _range_note(pipeline: PlannedPipeline, request: ReplayRequest, span: WindowR
     return f"windows from {iso_from_ms(span.begin)} to {iso_from_ms(last)}{wider}"
 
 
-def _from_the_beginning(pipeline: PlannedPipeline, request: ReplayRequest) -> str:
+def _reason_to_read_all(pipeline: PlannedPipeline, request: ReplayRequest) -> str:
     if request.lateness != "unlimited":
         return "lateness depends on all earlier records"
     if ordered := pipeline.named_aggregates.ordered():
@@ -179,32 +179,33 @@ def _from_the_beginning(pipeline: PlannedPipeline, request: ReplayRequest) -> st
     return ""
 
 
-def _deleted(
+def _find_deleted_records(
     settings: Settings, pipeline: PlannedPipeline, span: WindowRange, source: LogExtent
 ) -> tuple[int, int | None] | None:
     """Return a partition that may lack records of the range, and the timestamp of its first remaining record."""
-    for p, (first, end) in sorted(source.bounds.items()):
-        found = source.since[p]
+    for partition, (first, end) in sorted(source.bounds.items()):
+        first_record = source.since[partition]
         if first == 0:
             continue
-        if found is not None and found[0] <= first:
-            return p, found[1]
+        if first_record is not None and first_record[0] <= first:
+            return partition, first_record[1]
         if first == end and event_times(pipeline, span)[0] < _retained_since(settings):
-            return p, None
+            return partition, None
     return None
 
 
-def _earlier_hint(pipeline: PlannedPipeline, begins: int | None, reach: int) -> str:
+def _earlier_hint(pipeline: PlannedPipeline, begins: int | None, lookback_ms: int) -> str:
     accept = "use --incomplete to compute windows from the remaining records"
     if begins is None:
         return accept
-    return f"use --from {iso_from_ms(_first_complete_time(pipeline, begins, reach))}, the first complete window, or {accept}"
+    complete_from = _first_complete_time(pipeline, begins, lookback_ms)
+    return f"use --from {iso_from_ms(complete_from)}, the first complete window, or {accept}"
 
 
-def _first_complete_time(pipeline: PlannedPipeline, begins: int, reach: int) -> int:
+def _first_complete_time(pipeline: PlannedPipeline, begins: int, lookback_ms: int) -> int:
     """Return the start of the first window to which no record before the timestamp ``begins`` can belong."""
-    whole = begins + reach + 1 + pipeline.window.merge_gap_ms
-    return overlapping_windows(pipeline, whole, whole + 1).end
+    complete_from = begins + lookback_ms + 1 + pipeline.window.merge_gap_ms
+    return overlapping_windows(pipeline, complete_from, complete_from + 1).end
 
 
 def first_complete_time(

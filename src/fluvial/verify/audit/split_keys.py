@@ -16,7 +16,7 @@ import numpy as np
 
 from fluvial.cassandra import CassandraError, connected
 from fluvial.correct.replay.plan import first_complete_time
-from fluvial.correct.replay.recompute import overlapping_windows
+from fluvial.correct.replay.ranges import overlapping_windows
 from fluvial.engine.hashing import Interner
 from fluvial.engine.layout import NO_TIME
 from fluvial.engine.windows import stored_keys

@@ -14,9 +14,11 @@ from fluvial.archive.writer import PartitionWriter
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
 from fluvial.columnar.records import RecordColumns
+from fluvial.correct.replay.events import PartitionReader
+from fluvial.correct.replay.groups import new_drivers
+from fluvial.correct.replay.passes import LogPasses, ReadBatches
 from fluvial.correct.replay.plan import ReplayPlan, ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
-from fluvial.correct.replay.recompute import Lateness, overlapping_windows
-from fluvial.correct.replay.run import PartitionReader, RangeReader, ReadBatches, new_replay_state
+from fluvial.correct.replay.ranges import Lateness, overlapping_windows
 from fluvial.log.sources import ArchivedBatch, ArchiveSource, LogExtent
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -61,9 +63,9 @@ async def rows(plan: ReplayPlan, read: ReadBatches) -> list[dict[str, Any]]:
     decoder = Decoder(READING, StaticSchemas({7: READING}))
     partitions = frozenset(plan.stretches)
     readers = {p: PartitionReader(plan, decoder, SETTINGS.worker, 0) for p in partitions}
-    folding = new_replay_state(plan, partitions, 0)
-    await RangeReader(plan, readers, folding.parts, workers=2, rate=0, report=lambda _: None).read(read)
-    return [row for _, made in sorted(folding.made.items()) for row in rows_of(made.columns(1))]
+    drivers = new_drivers(plan, partitions, 0)
+    await LogPasses(plan, readers, drivers, workers=2, rate=0, report=lambda _: None).run(read)
+    return [row for driver in drivers.values() for row in rows_of(driver.finish(1).columns)]
 
 
 def archive(place: Path, partition: int, parts: list[RecordColumns]) -> None:

@@ -9,16 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial.aggregates import Increase
-from fluvial.correct.replay.recompute import (
-    AcrossPartitions,
-    Lateness,
-    Replay,
-    SecondPass,
-    WindowRange,
-    event_times,
-    new_replay,
-    overlapping_windows,
-)
+from fluvial.correct.replay.drivers.choice import new_driver
+from fluvial.correct.replay.drivers.task import ReplayedRows, ReplayTask
+from fluvial.correct.replay.ranges import ALL_PARTITIONS, Lateness, WindowRange, event_times, overlapping_windows
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Session, Tumbling
@@ -56,7 +49,7 @@ def test_replay_writes_the_oracles_values_of_closed_windows(window: str) -> None
         good = good_records(log)
         end = log.records[-1].offset + 1 if log.records else 0
         made = replayed(log, span, lateness, end, cut(good, data.draw(batchings(len(good)))))
-        rows = rows_of(made.columns(generation=3))
+        rows = rows_of(made.columns)
         wanted, open_windows = expected(log, span, lateness)
         assert values(rows) == values(wanted)
         assert len(values(rows)) == len(rows)
@@ -82,7 +75,7 @@ def test_replay_can_start_just_before_the_range(window: str) -> None:
         end = log.records[-1].offset + 1 if log.records else 0
         whole = replayed(log, span, "unlimited", end, [good])
         part = replayed(log, span, "unlimited", end, [good[first:]])
-        assert rows_of(part.columns(1)) == rows_of(whole.columns(1)) or bits(part) == bits(whole)
+        assert rows_of(part.columns) == rows_of(whole.columns) or bits(part) == bits(whole)
         # An event of a key that was idle is late, and not known to be when reading starts after the key's last event.
         assert replace(part.counts, late_events=0) == replace(whole.counts, late_events=0)
         assert part.counts.late_events <= whole.counts.late_events
@@ -119,11 +112,13 @@ def test_replay_continues_from_the_reading_before_the_range_unless_that_may_be_d
     ]
     fields = {"device": str, "at": int, "value": float}
     log = [Record(7 + i, 0, "event", r[0].encode(), dict(zip(fields, r, strict=True))) for i, r in enumerate(readings)]
-    replay = new_replay(pipeline, 0, WindowRange(20, 40), "unlimited", end=14, first_offset=first_offset)
+    replay = new_driver(ReplayTask(pipeline, WindowRange(20, 40), "unlimited", {0: 14}, first_offset=first_offset))
 
-    replay.process(batch_of(log, fields))
+    replay.process(0, batch_of(log, fields))
 
-    assert {(row["device"], row["window_start"]): row["used"] for row in rows_of(replay.columns(1))} == expected_steps
+    assert {
+        (row["device"], row["window_start"]): row["used"] for row in rows_of(replay.finish(1).columns)
+    } == expected_steps
 
 
 def test_replay_does_not_depend_on_batches() -> None:
@@ -137,7 +132,7 @@ def test_replay_does_not_depend_on_batches() -> None:
             replayed(log, span, "unlimited", end, cut(good, data.draw(batchings(len(good))))) for _ in range(2)
         )
         assert bits(once) == bits(again)
-        assert once.keys().length.sum() == again.keys().length.sum()
+        assert once.keys.length.sum() == again.keys.length.sum()
 
     holds()
 
@@ -154,11 +149,12 @@ def test_replay_across_partitions_combines_the_events_of_a_key(window: str) -> N
             return
         parts = [good_records(one), good_records(two)]
         ends = {n: part[-1].offset + 1 if part else 0 for n, part in enumerate(parts)}
-        made = AcrossPartitions(p, span, ends)
+        driver = new_driver(ReplayTask(p, span, "unlimited", ends, ALL_PARTITIONS))
         for n, part in enumerate(parts):
             for records in cut(part, data.draw(batchings(len(part)))):
-                made.partition(n).process(batch_of(records, FIELDS))
-        rows = rows_of(made.columns(generation=2))
+                driver.process(n, batch_of(records, FIELDS))
+        made = driver.finish(generation=2)
+        rows = rows_of(made.columns)
         clocks = [Oracle(p, 0, 300_000, 0, n) for n in range(2)]
         for clock, part in zip(clocks, parts, strict=True):
             for record in part:
@@ -214,16 +210,15 @@ def good_records(log: Log) -> list[Any]:
     return [r for r in log.records if r.offset not in dead]
 
 
-def replayed(log: Log, span: WindowRange, lateness: Lateness, end: int, batches: Any) -> Replay:
-    made = new_replay(log.pipeline, 0, span, lateness, end=end, upstream_partitions=log.upstream_partitions)
+def replayed(log: Log, span: WindowRange, lateness: Lateness, end: int, batches: Any) -> ReplayedRows:
+    driver = new_driver(ReplayTask(log.pipeline, span, lateness, {0: end}, upstream_partitions=log.upstream_partitions))
     for records in batches:
-        made.process(batch_of(records, FIELDS, log.pipeline))
-    once_more = made.second_pass() if isinstance(made, SecondPass) else None
-    if once_more is not None:
+        driver.process(0, batch_of(records, FIELDS, log.pipeline))
+    if offsets := driver.offsets_to_repeat():
         for records in batches:
-            some = [r for r in records if once_more[0] <= r.offset < once_more[1]]
-            made.process_second_pass(batch_of(some, FIELDS, log.pipeline))
-    return made
+            repeated = [record for record in records if record.offset in range(*offsets)]
+            driver.process_again(batch_of(repeated, FIELDS, log.pipeline))
+    return driver.finish(generation=3)
 
 
 def expected(log: Log, span: WindowRange, lateness: Lateness) -> tuple[list[dict[str, Any]], int]:
@@ -258,8 +253,8 @@ def values(rows: list[dict[str, Any]]) -> set[Any]:
     return {tuple((name, _bits(v)) for name, v in r.items() if name not in PROVENANCE) for r in rows}
 
 
-def bits(made: Replay) -> set[Any]:
-    return {tuple((name, _bits(v)) for name, v in r.items()) for r in rows_of(made.columns(1))}
+def bits(made: ReplayedRows) -> set[Any]:
+    return {tuple((name, _bits(v)) for name, v in r.items()) for r in rows_of(made.columns)}
 
 
 def _bits(v: Any) -> Any:

@@ -16,11 +16,18 @@ from typer.testing import CliRunner
 
 from fluvial.cli import build_app
 from fluvial.columnar.columns import spans_from_strings
+from fluvial.correct.replay.comparison import compare_rows, primary_key
+from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows
+from fluvial.correct.replay.groups import partition_groups
+from fluvial.correct.replay.passes import LogPasses, Throttle
 from fluvial.correct.replay.plan import ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
-from fluvial.correct.replay.recompute import ReplayCounts, overlapping_windows
-from fluvial.correct.replay.run import RangeReader, Throttle, partition_groups, unfinished_run
-from fluvial.correct.replay.side_tables import SideTableComparison, side_name
-from fluvial.correct.replay.writing import RowSpool, check_table_generation, compare_rows, group_keys, primary_key
+from fluvial.correct.replay.ranges import overlapping_windows
+from fluvial.correct.replay.resuming import unfinished_run
+from fluvial.correct.replay.side_comparison import SideTableComparison
+from fluvial.correct.replay.side_tables import side_name
+from fluvial.correct.replay.spool import RowSpool
+from fluvial.correct.replay.table_scan import group_keys
+from fluvial.correct.replay.writing import check_table_generation
 from fluvial.errors import TransportError
 from fluvial.log.replays import ReplayError, ReplayRecord, ReplayRecords, hiding_replay
 from fluvial.log.sources import LogExtent
@@ -98,7 +105,7 @@ def test_interrupted_promotion_is_not_resumed() -> None:
 def test_promotion_compares_after_the_sink_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
     events: list[Any] = []
     found = SimpleNamespace(changed=np.array([[0, 3]]), right=np.zeros(0, np.int64))
-    compared = SimpleNamespace(side="sensor_minute_side", found=found, right=[0] * 9)
+    compared = SimpleNamespace(side="sensor_minute_side", differences=found, right=[0] * 9)
     compared.to_promote = partial(SideTableComparison.to_promote, cast(SideTableComparison, compared))
 
     async def sink(*_: Any, **__: Any) -> bool:
@@ -113,8 +120,8 @@ def test_promotion_compares_after_the_sink_has_caught_up(monkeypatch: pytest.Mon
         events.append("compare")
         return compared
 
-    monkeypatch.setattr("fluvial.correct.replay.side_tables.wait_for_table", sink)
-    monkeypatch.setattr("fluvial.correct.replay.side_tables.promote_rows", publish)
+    monkeypatch.setattr("fluvial.correct.replay.promotion.wait_for_table", sink)
+    monkeypatch.setattr("fluvial.correct.replay.promotion.promote_rows", publish)
     monkeypatch.setattr("fluvial.cli.replay._compared", compare)
     monkeypatch.setattr("fluvial.cli.replay._show_comparison", lambda *_: None)
     done = CliRunner().invoke(build_app(), ["promote", "sensor_minute", "side", "--yes"], catch_exceptions=False)
@@ -165,10 +172,10 @@ async def test_failure_while_reading_is_raised_unwrapped(where: str) -> None:
             raise TransportError("the log is corrupt")
 
     plan = planned(LogExtent({0: (0, 100)}, {0: (40, NOON)}))
-    sorting = cast(Any, {0: SimpleNamespace(sort=None, versions=None)})
-    reader = RangeReader(plan, sorting, cast(Any, {0: None}), workers=1, rate=0, report=lambda _: None)
+    sorting = cast(Any, {0: SimpleNamespace(versions=None)})
+    reader = LogPasses(plan, sorting, cast(Any, {0: None}), workers=1, rate=0, report=lambda _: None)
     with pytest.raises(TransportError, match="the log is corrupt"):
-        await reader.read(read)
+        await reader.run(read)
 
 
 def test_rows_are_compared_bit_by_bit_without_provenance() -> None:
@@ -225,14 +232,14 @@ def test_groups_of_keys_select_each_partition_once(keys: list[tuple[Any, ...]], 
 
 def test_spool_assigns_rows_to_the_only_partition_of_their_key() -> None:
     def recomputed(*keys: str) -> Any:
-        return SimpleNamespace(keys=lambda: spans_from_strings(keys), columns=lambda _: {}, counts=ReplayCounts())
+        return ReplayedRows({}, spans_from_strings(keys), ReplayCounts())
 
     with closing(RowSpool(CATALOG.pipelines[0])) as spool:
         spool.add_present(pa.table({"sensor_id": list("cxa"), "metric": ["m"] * 3}))
         for partition, keys in enumerate([("a|m", "b|m"), (), ("c|m",)]):
-            spool.add_recomputed(partition, recomputed(*keys), 1)
+            spool.add_recomputed(partition, recomputed(*keys))
         with pytest.raises(ReplayError, match=r"key c\|m has events in partitions 2 and 3"):
-            spool.add_recomputed(3, recomputed("d|m", "c|m"), 1)
+            spool.add_recomputed(3, recomputed("d|m", "c|m"))
         spool.add_present(pa.table({"sensor_id": list("bca"), "metric": ["m"] * 3}))
         tables = [*(spool.load(p)[1] for p in spool.partitions), *spool.other_rows()]
     assert ["".join(t["sensor_id"].to_pylist()) for t in tables] == ["aba", "", "cc", "x"]
