@@ -28,8 +28,6 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 import structlog
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import OffsetSpec
 
 from fluvial.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
 from fluvial.columnar.columns import spans_from_strings
@@ -37,12 +35,11 @@ from fluvial.columnar.records import EARLIEST_MS, I64, Spans
 from fluvial.declare.durations import HOUR_MS
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import LabelledCounter, MetricFamily
-from fluvial.errors import PublishError
+from fluvial.errors import PublishError, TransportError
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client
-from fluvial.transport.offsets import list_offsets
+from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER
@@ -124,11 +121,10 @@ def clock_from(
 
 def _newest_record_ms(kafka: KafkaSettings, partitions: Mapping[str, int]) -> int:
     """Return the broker time of the topics' newest record; 0 if they are empty or Kafka does not answer."""
-    specs = {(t, p): OffsetSpec.max_timestamp() for t, n in partitions.items() for p in range(n)}
     try:
-        answers = list_offsets(admin_client(kafka), specs, TIMEOUT_SECONDS)
-        return max([0, *(int(answer.timestamp) for answer in answers.values())])
-    except KafkaException as e:
+        timestamps = KafkaAdmin.connect(kafka, TIMEOUT_SECONDS).newest_timestamps(partitions_of(partitions))
+        return max([0, *timestamps.values()])
+    except TransportError as e:
         log.info("cannot read the time of Kafka's newest records", error=str(e))
         return 0
 

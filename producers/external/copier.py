@@ -14,7 +14,6 @@ from dataclasses import dataclass, replace
 from typing import NoReturn
 
 import numpy as np
-from aiokafka.errors import TopicAuthorizationFailedError
 
 from fluvial.avro.schema import DatumWriter, RegistryUnavailableError
 from fluvial.diagnostics import failpoints
@@ -27,7 +26,6 @@ from fluvial.errors import (
     TransportError,
 )
 from fluvial.producers.external.conversion import Conversion, Converter
-from fluvial.producers.external.election import Election
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration
 from fluvial.producers.external.names import copier_id, letter_topic, position_topic
@@ -38,13 +36,18 @@ from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.producers.external.time_order import Portion, TimeOrder
 from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.transport.admin import ANSWER_SECONDS, RIGHTS_HINT, TopicShape, admin_client, topic_shapes
+from fluvial.transport.admin import (
+    RIGHTS_HINT,
+    KafkaAdmin,
+    TopicShape,
+)
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.deployment import APPLY_HINT
+from fluvial.transport.election import Election
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.transport.reading import LogReader
+from fluvial.transport.reading import LogReader, is_topic_denied
 from fluvial.transport.transactions import TransactionalPublisher
 
 log = logging.getLogger(__name__)
@@ -102,7 +105,7 @@ class Copier:
         self._accepted = accepted
         self._id = copier_id(settings.kafka, self.topic)
         self._letter_topic = letter_topic(self.topic)
-        self._admin = admin_client(settings.kafka, {"log_level": 2})
+        self._admin = KafkaAdmin.connect(settings.kafka)
         self._failure: str | None = None
         self._failed_transactions = 0
         self._writes_ticks = True
@@ -117,7 +120,7 @@ class Copier:
             TransportError: Kafka does not answer, or denies access.
         """
         own = (self.topic, self._letter_topic, position_topic(self.topic))
-        shapes = topic_shapes(self._admin, (self.source, *own), ANSWER_SECONDS)
+        shapes = self._admin.topic_shapes((self.source, *own))
         if self.source not in shapes:
             raise ProvisioningError(
                 f"topic {self.source}, the source of {self.topic}, does not exist",
@@ -205,7 +208,7 @@ class Copier:
                 self._failed_transactions += isinstance(e, PublishError)
                 if isinstance(e, CorruptRecordBatchError) or self._failed_transactions >= MAX_FAILED_TRANSACTIONS:
                     raise
-                if isinstance(e.__cause__, TopicAuthorizationFailedError):
+                if is_topic_denied(e):
                     raise ProvisioningError(
                         f"Kafka denies the copier a topic: {e.__cause__}", hint=RIGHTS_HINT
                     ) from None

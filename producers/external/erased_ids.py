@@ -5,7 +5,6 @@ field, so it outlives changes of the declaration.
 """
 
 import hashlib
-import json
 import re
 import secrets
 import time
@@ -14,8 +13,6 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import asdict, dataclass
 
 import numpy as np
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import OffsetSpec
 
 from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
@@ -23,10 +20,8 @@ from fluvial.errors import TransportError
 from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_fields
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_shapes
-from fluvial.transport.erased import ERASED_TOPIC, existing_topics
-from fluvial.transport.messages import read_to_end, write_records
-from fluvial.transport.offsets import offsets_at
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.erased import erased_list
 
 _ENTRY = "source_ids"
 _WHOLE_NUMBER = re.compile(rb"(-?[0-9]+)\.0*")
@@ -149,11 +144,7 @@ def read_erased_ids(kafka: KafkaSettings, topic: Topic) -> list[ErasedIds]:
         TransportError: Kafka does not answer.
     """
     assert topic.source is not None
-    name = kafka.topic(ERASED_TOPIC)
-    if name not in existing_topics(kafka):
-        return []
-    entries = (json.loads(m.value() or b"{}") for m in read_to_end(kafka, name, partition_counts(kafka, {name})[name]))
-    erasures = (ErasedIds(**entry[_ENTRY]) for entry in entries if _ENTRY in entry)
+    erasures = (ErasedIds(**entry[_ENTRY]) for _, entry in erased_list(kafka).read_all() if _ENTRY in entry)
     return [erased for erased in erasures if erased.topic == topic.name or erased.source == topic.source.topic]
 
 
@@ -185,18 +176,18 @@ def store_erased_ids(kafka: KafkaSettings, catalog: Catalog, field: str, ids: Co
         # Other readers of the list skip an entry whose topic does not exist.
         entry = {"topic": topic.name + SOURCE_SUFFIX, "topic_id": None, _ENTRY: asdict(erased)}
         key = f"{entry['topic']}#{secrets.token_hex(16)}"
-        write_records(kafka, kafka.topic(ERASED_TOPIC), {key: json.dumps(entry).encode()})
+        erased_list(kafka).write({key: entry})
 
 
 def _read_ends(kafka: KafkaSettings, source: str) -> tuple[str, list[int]]:
     """Return the id and the end offsets of a source. An erasure must not fail for lack of them: times serve instead."""
-    admin = admin_client(kafka, {"log_level": 2})
+    admin = KafkaAdmin.connect(kafka)
     try:
-        if (shape := topic_shapes(admin, [source], ANSWER_SECONDS).get(source)) is None:
+        if (shape := admin.topic_shapes([source]).get(source)) is None:
             return "", []
         places = [(source, partition) for partition in range(shape.partitions)]
-        ends = offsets_at(admin, places, OffsetSpec.latest(), ANSWER_SECONDS)
-    except (TransportError, KafkaException):
+        ends = admin.end_offsets(places)
+    except TransportError:
         return "", []
     return shape.id, [ends[place] for place in places]
 

@@ -7,19 +7,17 @@ import asyncio
 import json
 from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
+from functools import partial
 
 from fluvial.errors import CheckpointError
 from fluvial.producers.external.history import CopyHistory
 from fluvial.producers.external.names import position_topic
 from fluvial.settings import KafkaSettings
-from fluvial.transport.erased import existing_topics
+from fluvial.transport.admin import existing_topics
+from fluvial.transport.control import ControlTopic
 from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.reading import LogReader
 
 VERSION = 1
-# So many offsets at the end are read first; aborted transactions may require more.
-TAIL_OFFSETS = 16
-FETCH_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +32,7 @@ class Position:
 
     def as_record(self) -> ProducerRecord:
         """Return the record that stores it."""
-        return ProducerRecord(b"position", json.dumps({"version": VERSION, **asdict(self)}).encode(), partition=0)
+        return ProducerRecord(b"position", _pack(self), partition=0)
 
 
 async def read_position(kafka: KafkaSettings, topic: str) -> Position | None:
@@ -44,21 +42,8 @@ async def read_position(kafka: KafkaSettings, topic: str) -> Position | None:
         TransportError: Kafka does not answer.
         CheckpointError: it cannot be parsed.
     """
-    place = position_topic(topic), 0
-    async with LogReader(kafka, {place[0]}) as reader:
-        first, end = (await reader.bounds([place]))[place]
-        length = TAIL_OFFSETS
-        while end > first:
-            offset = begin = max(first, end - length)
-            reader.start({place: begin})
-            value = None
-            while offset < end:
-                for batch in await reader.fetch(FETCH_SECONDS):
-                    value, offset = [value, *batch.columns().value[-1:].tolist()][-1], batch.next_offset
-            if value is not None:
-                return _parse(value, place[0])
-            end, length = begin, length * 16
-    return None
+    name = position_topic(topic)
+    return await ControlTopic(kafka, name, _pack, partial(_parse, topic=name)).read_last()
 
 
 def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, Position]:
@@ -66,6 +51,10 @@ def read_positions(kafka: KafkaSettings, topics: Collection[str]) -> dict[str, P
     existing = existing_topics(kafka) if topics else frozenset()
     found = {topic: asyncio.run(read_position(kafka, topic)) for topic in topics if position_topic(topic) in existing}
     return {topic: position for topic, position in found.items() if position is not None}
+
+
+def _pack(position: Position) -> bytes:
+    return json.dumps({"version": VERSION, **asdict(position)}).encode()
 
 
 def _parse(value: bytes, topic: str) -> Position:

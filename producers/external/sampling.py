@@ -4,25 +4,20 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any
 from uuid import UUID
-
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import ConfigResource
 
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.avro.schema import UnknownSchemaError
 from fluvial.columnar.records import RecordColumns, before_offset
 from fluvial.declare.external import Format
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import ANSWER_SECONDS, admin_client, topic_shapes
-from fluvial.transport.reading import LogReader
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.reading import LogReader, read_batches
 from fluvial.transport.record_batches import header_value
 
 FETCH_BYTES = 256 << 10
-FETCH_SECONDS = 0.5
 # The format is that of most of the first values of each batch.
 DETECTED_RECORDS = 10
 _FORMATS: dict[str, Format] = {"AVRO": "avro", "PROTOBUF": "protobuf", "JSON": "json"}
@@ -39,7 +34,7 @@ async def read_sample(kafka: KafkaSettings, topic: str, size: int) -> list[Recor
         InferenceError: the topic does not exist.
         TransportError: Kafka does not answer, or denies access.
     """
-    shapes = await asyncio.to_thread(topic_shapes, admin_client(kafka, {"log_level": 2}), [topic], ANSWER_SECONDS)
+    shapes = await asyncio.to_thread(KafkaAdmin.connect(kafka).topic_shapes, [topic])
     if topic not in shapes:
         raise InferenceError(
             f"topic {topic} does not exist", hint="give its full name; kafka.topic_prefix is not added"
@@ -51,26 +46,20 @@ async def read_sample(kafka: KafkaSettings, topic: str, size: int) -> list[Recor
         # Compaction, tombstones and transactions leave offsets without values.
         while _count_values(batches) < size / 2 and (bounds := {p: b for p, b in bounds.items() if b[1] > b[0]}):
             starts = {place: max(first, end - length) for place, (first, end) in bounds.items()}
-            reader.start(starts)
-            unfinished = set(starts)
-            while unfinished:
-                for batch in await reader.fetch(FETCH_SECONDS, unfinished):
-                    place = topic, batch.partition
-                    batches.append(before_offset(batch.columns(), bounds[place][1]))
-                    unfinished -= {place} if batch.next_offset >= bounds[place][1] else set()
+            ranges = {place[1]: (start, bounds[place][1]) for place, start in starts.items()}
+            async for batch in read_batches(reader, topic, ranges):
+                _, end = ranges[batch.partition]
+                batches.append(before_offset(batch.columns(), end))
             bounds, length = {place: (bounds[place][0], start) for place, start in starts.items()}, 2 * length
     return batches
 
 
 def read_cleanup_policy(kafka: KafkaSettings, topic: str) -> str | None:
     """Return a topic's ``cleanup.policy``; None if Kafka does not tell, as to a user who may only read it. Blocking."""
-    admin: Any = admin_client(kafka, {"log_level": 2})
-    resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
     try:
-        config = admin.describe_configs([resource], request_timeout=ANSWER_SECONDS)[resource].result()
-    except KafkaException:
+        return KafkaAdmin.connect(kafka).topic_config(topic).get("cleanup.policy")
+    except TransportError:
         return None
-    return str(config["cleanup.policy"].value) if "cleanup.policy" in config else None
 
 
 def _count_values(batches: Sequence[RecordColumns]) -> int:

@@ -19,7 +19,7 @@ from fluvial.producers.feeds.messages import ALL_POSTS, UNKNOWN, FeedMessage
 from fluvial.producers.feeds.sources import FeedBrokenError, FeedSource
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
 from fluvial.settings import KafkaSettings
-from fluvial.transport.messages import read_to_end
+from fluvial.transport.control import ControlTopic
 from fluvial.transport.publisher import ProducerRecord, Publisher
 
 log = logging.getLogger(__name__)
@@ -37,7 +37,7 @@ class FeedCursors:
     """Stores the latest cursor of each feed, by the feed's name."""
 
     def __init__(self, kafka: KafkaSettings, publisher: Publisher) -> None:
-        self._kafka = kafka
+        self._topic = ControlTopic(kafka, kafka.topic(CURSORS_TOPIC), _pack_cursor, _unpack_cursor, is_required=True)
         self._publisher = publisher
 
     async def write(self, name: str, cursor: str) -> None:
@@ -46,9 +46,8 @@ class FeedCursors:
         Raises:
             PublishError: Kafka did not acknowledge it.
         """
-        value = {"cursor": cursor, "written": datetime.now(UTC).isoformat(timespec="milliseconds")}
-        record = ProducerRecord(name.encode(), json.dumps(value).encode(), partition=0)
-        await (await self._publisher.publish_records(self._kafka.topic(CURSORS_TOPIC), [record]))
+        record = ProducerRecord(name.encode(), self._topic.encode(cursor), partition=0)
+        await (await self._publisher.publish_records(self._topic.name, [record]))
 
     async def read(self, name: str) -> str | None:
         """Return a feed's latest cursor, or None if it has none.
@@ -56,13 +55,15 @@ class FeedCursors:
         Raises:
             TransportError: Kafka does not respond, or the topic does not exist.
         """
-        return (await asyncio.to_thread(self._read)).get(name)
+        return await asyncio.to_thread(self._topic.read_newest, name)
 
-    def _read(self) -> dict[str, str]:
-        messages = read_to_end(self._kafka, self._kafka.topic(CURSORS_TOPIC), 1)
-        # A tombstone deletes the cursor of a feed.
-        newest = {(m.key() or b"").decode(): m.value() for m in messages}
-        return {name: json.loads(value)["cursor"] for name, value in newest.items() if value}
+
+def _pack_cursor(cursor: str) -> bytes:
+    return json.dumps({"cursor": cursor, "written": datetime.now(UTC).isoformat(timespec="milliseconds")}).encode()
+
+
+def _unpack_cursor(value: bytes) -> str:
+    return str(json.loads(value)["cursor"])
 
 
 class FeedConnector:

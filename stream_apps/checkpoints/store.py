@@ -23,13 +23,12 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from confluent_kafka import Consumer, KafkaError, TopicPartition
 from numpy.typing import NDArray
 
 from fluvial.diagnostics import failpoints
 from fluvial.engine.released_checkpoints import RELEASED_CLOCKS
 from fluvial.engine.snapshots import blocks_of
-from fluvial.errors import CheckpointError
+from fluvial.errors import CheckpointError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -43,8 +42,8 @@ from fluvial.stream_apps.checkpoints.format import (
     unpack_block,
     unpack_manifest,
 )
-from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
+from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 
 __all__ = [
     "CheckpointStats",
@@ -55,7 +54,6 @@ __all__ = [
 log = logging.getLogger(__name__)
 
 READ_TIMEOUT_SECONDS = 60.0
-MESSAGES_AT_ONCE = 100
 _MANIFEST = "manifest"
 
 # The manifest value with the event time that the partition has reached, epoch ms.
@@ -313,43 +311,13 @@ def read_topic(kafka: KafkaSettings, topic: str, spans: Mapping[int, tuple[int, 
     Raises:
         CheckpointError: the topic cannot be read.
     """
-    if not spans:
-        return
-    config = librdkafka_config(kafka) | {
-        "group.id": kafka.id(f"{topic}-reader"), "enable.auto.commit": False, "auto.offset.reset": "earliest",
-        "enable.partition.eof": True, "check.crcs": True, "fetch.message.max.bytes": 8 << 20,
-        "queued.max.messages.kbytes": 32 << 10, "fetch.wait.max.ms": 50,
-        "fetch.queue.backoff.ms": 10,  # by default, a full queue stops fetching for a second
-    }  # fmt: skip
-    consumer = Consumer(config)
+    ranges = {partition: (first, None if last is None else last + 1) for partition, (first, last) in spans.items()}
+    options = ReadOptions(f"{topic}-reader", LARGE_FETCHES, READ_TIMEOUT_SECONDS)
     try:
-        consumer.assign([TopicPartition(topic, p, first) for p, (first, _) in spans.items()])
-        going = set(spans)
-        deadline = time.monotonic() + READ_TIMEOUT_SECONDS
-        while going:
-            messages = consumer.consume(MESSAGES_AT_ONCE, timeout=0.02)
-            if messages:
-                deadline = time.monotonic() + READ_TIMEOUT_SECONDS
-            elif time.monotonic() > deadline:
-                raise CheckpointError(
-                    f"cannot read {topic}: no answer for {READ_TIMEOUT_SECONDS:.0f} s",
-                    hint="check Kafka: `fluvial status`",
-                )
-            for m in messages:
-                partition, offset, error = m.partition(), m.offset(), m.error()
-                if error is not None and error.code() != KafkaError._PARTITION_EOF:
-                    raise CheckpointError(
-                        f"cannot read {topic}: {error.str()}", hint="run `fluvial init`; check Kafka: `fluvial status`"
-                    )
-                if partition is None or offset is None or partition not in going:
-                    continue
-                last = spans[partition][1]
-                if error is None:
-                    yield StoredRecord(partition, offset, bytes(m.key() or b""), m.value())
-                if error is not None or (last is not None and offset >= last):
-                    going.discard(partition)
-    finally:
-        consumer.close()
+        for partition, record in read_range(kafka, topic, ranges, options):
+            yield StoredRecord(partition, record.offset, record.key or b"", record.value)
+    except TransportError as e:
+        raise CheckpointError(e.message, hint=f"run `fluvial init`; {e.hint}") from None
 
 
 class CheckpointFollower:

@@ -23,7 +23,7 @@ from fluvial.cassandra import connected
 from fluvial.columnar.arrow_columns import spans_from_arrow
 from fluvial.producers.external.names import copier_id
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import Publisher
 
 PARTITIONS = 4

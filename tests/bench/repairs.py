@@ -32,7 +32,7 @@ from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings, load_settings
 from fluvial.stream_apps.worker import Worker
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import Publisher
 
 EVENTS = 10_000_000

@@ -37,9 +37,9 @@ from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, chec
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.transport.admin import GroupProgress
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Publisher
 

@@ -18,11 +18,11 @@ from fluvial.avro.schema import load_schema, read_datum
 from fluvial.diagnostics import failpoints
 from fluvial.plan.graph import DEAD_LETTER
 from fluvial.producers.external import copier
-from fluvial.producers.external.election import Election
 from fluvial.producers.external.names import position_topic
 from fluvial.producers.external.positions import read_position
 from fluvial.run.external import open_copiers
 from fluvial.settings import Settings
+from fluvial.transport.election import Election
 from support.commands import Commands, environment
 from support.external import NOON
 from support.other_systems import CopyDeployment, SourceTopic, copy_deployment, source_topic

@@ -17,10 +17,10 @@ from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.app import BatchApp
-from fluvial.transport.messages import read_to_end
 from fluvial.transport.publisher import Publisher
 from support import ask_positions
 from support.batch_worker import exit_status, log_of, worker
+from support.messages import read_to_end
 from support.transport import app_for, committed, eventually, fresh_topic, group_id, produce, running
 
 pytestmark = [

@@ -7,16 +7,15 @@ the log must contain all acknowledged records once and in order.
 import random
 import time
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from fluvial.cluster import LocalCluster
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client, topic_shapes
-from fluvial.transport.offsets import offsets_at
+from fluvial.transport.admin import KafkaAdmin
 from support.transport import produce
 from support.trials.report import SEED, Outcome
 from support.trials.requests import LeaderOnlyWriter, Writer, compare_log
@@ -64,10 +63,10 @@ def finish(outcome: Outcome, kafka: KafkaSettings, topic: str, writer: Writer, *
     outcome.require_invariants()
 
 
-def is_described(admin: AdminClient, topic: str) -> bool:
+def is_described(admin: KafkaAdmin, topic: str) -> bool:
     """Return whether Kafka describes a topic within some seconds."""
     try:
-        return topic in topic_shapes(admin, [topic], 3.0)
+        return topic in replace(admin, timeout_seconds=3.0).topic_shapes([topic])
     except TransportError:
         return False
 
@@ -93,16 +92,16 @@ def test_another_replica_becomes_leader_after_a_kill(
 
 def test_old_admin_clients_get_offsets_from_a_new_leader(brokers: LocalCluster, kafka: KafkaSettings) -> None:
     """One client asks while its cached leader and controller is down, the other when that broker is back as a follower."""
-    during, after = admin_client(kafka), admin_client(kafka)
+    during, after = KafkaAdmin.connect(kafka), KafkaAdmin.connect(kafka)
     with placed_topic(kafka, [[1, 2, 3]]) as topic:
         produce(kafka, topic, [b"event"] * 3)
 
-        def end_offset(admin: AdminClient) -> int:
-            return offsets_at(admin, [(topic, 0)], OffsetSpec.latest(), 30)[topic, 0]
+        def end_offset(admin: KafkaAdmin) -> int:
+            return admin.end_offsets([(topic, 0)])[topic, 0]
 
         assert end_offset(during) == end_offset(after) == 3
         # With KRaft, each response names a random broker as the controller.
-        until(lambda: during.list_topics(topic, timeout=10).controller_id == 1, 60, "the client asks broker 1")
+        until(lambda: during.client.list_topics(topic, timeout=10).controller_id == 1, 60, "the client asks broker 1")
         brokers.kill("kafka-1")
         assert end_offset(during) == 3
         until(lambda: is_described(during, topic), 30, "another broker describes the topic")

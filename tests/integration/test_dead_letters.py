@@ -12,9 +12,9 @@ import pytest
 
 from fluvial.cli import main
 from fluvial.settings import KafkaSettings
-from fluvial.transport.messages import read_to_end
 from fluvial.transport.publisher import ProducerRecord
 from support.deployment import Deployment, isolated_pipeline, reading, reading_schema
+from support.messages import read_to_end
 from support.waiting import until
 
 pytestmark = [

@@ -14,7 +14,7 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress
 from fluvial.verify.oracle.batch import batch_rows
 from fluvial.verify.oracle.comparison import as_table, compare, identity, read_table
 from fluvial.verify.oracle.from_kafka import partitions_of, read_partition, registry

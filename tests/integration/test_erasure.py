@@ -22,9 +22,9 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.messages import read_to_end
 from support.commands import Commands, environment
 from support.deployment import READING, configured
+from support.messages import read_to_end
 from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 

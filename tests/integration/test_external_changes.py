@@ -13,12 +13,13 @@ from fluvial.diagnostics import failpoints
 from fluvial.producers.external.names import copier_id, position_topic
 from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
-from fluvial.transport.admin import group_members
-from fluvial.transport.messages import read_to_end, write_records
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.messages import write_records
 from fluvial.verify.oracle.comparison import read_table
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import configured, separate_deployment
 from support.external import NOON_MS, schema_with
+from support.messages import read_to_end
 from support.other_systems import SourceTopic, source_topic
 from support.waiting import until
 
@@ -217,7 +218,8 @@ def test_a_running_service_continues_the_new_copy_and_an_outdated_copier_stands_
         commands.started(service) as current,
     ):
         group = copier_id(shop.settings.kafka, shop.topic)
-        until(lambda: len(group_members(shop.source.admin, group)) == 2, 120)
+        admin = KafkaAdmin.connect(shop.settings.kafka)
+        until(lambda: len(admin.describe_group(group).members) == 2, 120)
         shop.declare(COUPONS, where={"status": "real"})
         shop.run("apply")
         assert shop.rows("orders", "coupons") == [(9, 8, 4)]

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from fluvial.settings import Settings
-from fluvial.transport.messages import read_to_end
 from support.deployment import separate_deployment
 from support.lookups import DEPLOYED, METERS, DeployedLookup
+from support.messages import read_to_end
 
 pytestmark = pytest.mark.integration
 

@@ -23,12 +23,12 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.transport.admin import admin_client
 from fluvial.transport.erased import store_erased
-from fluvial.transport.messages import read_to_end
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.verify.stores import losses, watch
 from fluvial.verify.stores.losses import StoreLostError, find_losses
 from fluvial.verify.stores.marks import read_marks, write_marks
 from support.deployment import BASE, MINUTE, Deployment, configured, create_topics, deployment, reading
+from support.messages import read_to_end
 from support.transport import committed, eventually, running
 from support.waiting import until
 

@@ -15,11 +15,11 @@ from fluvial.producers.ticks import partition_tick
 from fluvial.settings import KafkaSettings
 from fluvial.transport.brokers import Brokers
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.messages import read_to_end
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import CODECS
 from fluvial.transport.transactions import TransactionalPublisher
+from support.messages import read_to_end
 from support.proxy import Proxy
 from support.transport import ends, eventually, fresh_topic
 

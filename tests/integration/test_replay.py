@@ -8,14 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka.admin import AdminClient
 
 from fluvial.archive.reader import archived_partitions, read_archive
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.correct.replay.plan import ReplayRequest
 from fluvial.correct.replay.run import ReplayRun, ReplaySummary
-from fluvial.correct.replay.writing import has_members
 from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
@@ -23,7 +21,7 @@ from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
-from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from fluvial.verify.oracle.comparison import identity, read_table
 from fluvial.verify.oracle.from_kafka import registry, run_oracle
@@ -154,10 +152,10 @@ def deployment(cluster_settings: Settings, tmp_path_factory: pytest.TempPathFact
 @pytest.fixture(scope="module")
 def live(deployment: Deployment) -> Iterator[None]:
     """Run a worker and a sink during the replays. There is no ticker, because it would close windows during the tests."""
-    d, admin = deployment, AdminClient(librdkafka_config(deployment.settings.kafka))
+    d, admin = deployment, KafkaAdmin.connect(deployment.settings.kafka)
     groups = (d.settings.worker.group, d.settings.sink.group)
     with d.commands.started("worker") as worker, d.commands.started("sink") as sink:
-        until(lambda: all(has_members(admin, g) for g in groups), 300, "both groups have members")
+        until(lambda: all(admin.describe_group(g).members for g in groups), 300, "both groups have members")
         yield
         for process in (worker, sink):
             process.send_signal(signal.SIGTERM)

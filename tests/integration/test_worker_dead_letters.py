@@ -10,9 +10,9 @@ import pytest
 from fluvial.avro.schema import load_schema, read_datum
 from fluvial.settings import KafkaSettings
 from fluvial.transport.erased import store_erased
-from fluvial.transport.messages import read_to_end
 from fluvial.transport.publisher import ProducerRecord
 from support.deployment import Deployment, isolated_pipeline, reading
+from support.messages import read_to_end
 
 pytestmark = [
     pytest.mark.integration,

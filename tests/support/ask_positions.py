@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress
 
 
 def main(brokers: str, group: str, topic: str, stop_file: str) -> None:

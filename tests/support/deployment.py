@@ -30,15 +30,15 @@ from fluvial.run.together import run_until_caught_up
 from fluvial.run.worker import build_worker
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
-from fluvial.transport.admin import GroupProgress
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.dead_letters import dead_letters
 from fluvial.transport.erased import ERASED_TOPIC
-from fluvial.transport.messages import read_to_end
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from fluvial.verify.audit.ledger import LedgerLine, read_ledger
 from support.commands import variables
 from support.fake_registry import FakeRegistry, fake_registry
+from support.messages import read_to_end
 from support.servers import absent_cassandra, drop_keyspace, unique_keyspace
 from support.waiting import rest
 

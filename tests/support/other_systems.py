@@ -16,9 +16,9 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import admin_client, partition_counts
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.messages import read_to_end
 from support.deployment import configured, create_topics, separate_deployment
 from support.external import schema_with
+from support.messages import read_to_end
 from support.servers import unique_topic
 from support.waiting import until
 

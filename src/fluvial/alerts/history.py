@@ -1,6 +1,5 @@
 """The stored rows and alerts from which a worker corrects alerts."""
 
-import asyncio
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -26,9 +25,8 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import StoredRows
 from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
 from fluvial.stream_apps.operators.alerts.state import ALERT_ROW, AlertRows
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress, Patience
 
-POLL_SECONDS = 0.5
 _TIMES = ("window_start", "window_end", "resolved_at")
 _LONGEST_QUERY_MS = (MAX_READS - 2) * DAY_MS
 
@@ -60,13 +58,7 @@ class StoredHistory:
             TransportError: Kafka does not answer.
         """
         topics = {pipeline.result_topic, self._settings.kafka.topic(ALERTS_TOPIC)}
-        ends: dict[tuple[str, int], int] = {}
-        while True:
-            positions = await asyncio.to_thread(self._progress.positions, self._settings.sink.group, topics)
-            ends = ends or {(p.topic, p.partition): p.end for p in positions}
-            if all(max(p.committed, p.begin) >= ends.get((p.topic, p.partition), 0) for p in positions):
-                return
-            await asyncio.sleep(POLL_SECONDS)
+        await self._progress.wait_for_sink(self._settings.sink.group, topics, Patience())
 
     def final_rows(
         self, pipeline: PlannedPipeline, column: str, key: Sequence[str], begin: int, end: int

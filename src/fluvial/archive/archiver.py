@@ -20,7 +20,7 @@ from fluvial.archive.writer import FILE_BYTES, GROUP_BYTES, RAW, PartitionWriter
 from fluvial.columnar.records import EVERY_PARTITION
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client, partition_counts, topic_ids
+from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.erased import NOTHING_ERASED, read_erased, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap
@@ -157,8 +157,8 @@ class Archiver:
             for topic in self.archived:
                 held.enter_context(self._storage.locked(topic, self._partitions))
             counts = await asyncio.to_thread(partition_counts, self._kafka, set(self.archived))
-            admin = admin_client(self._kafka)
-            self._ids = await asyncio.to_thread(topic_ids, admin, list(self.archived))
+            admin = KafkaAdmin.connect(self._kafka)
+            self._ids = await asyncio.to_thread(admin.topic_ids, list(self.archived))
             self._erased = await asyncio.to_thread(read_erased, self._kafka, list(self.archived))
             for topic in self.archived:
                 await self._in_thread(self._choose_time_unit, topic)

@@ -143,11 +143,11 @@ def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catal
     from fluvial.cli.settings import settings_for
     from fluvial.correct.rebuild.plan import plan_changes
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.transport.admin import admin_client, group_members
+    from fluvial.transport.admin import KafkaAdmin
 
     settings = settings_for({"worker.archive": archive})
     if archive and not settings_for({}).worker.archive:
-        workers = group_members(admin_client(settings.kafka, {"log_level": 4}), settings.worker.group)
+        workers = KafkaAdmin.connect(settings.kafka).describe_group(settings.worker.group).members
         options = replace(options, workers_lack_archive=bool(workers) or not options.waits)
     catalog = load_catalog(settings)
     return settings, catalog, plan_changes(settings, catalog, options)

@@ -6,9 +6,6 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from confluent_kafka import KafkaException, Message
-from confluent_kafka.admin import ConfigResource, OffsetSpec
-
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumReader, load_schema
 from fluvial.declare.topics import SOURCE_SUFFIX
@@ -16,10 +13,11 @@ from fluvial.errors import FluvialError, SchemaError
 from fluvial.plan.graph import DEAD_LETTER
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.control import ControlTopic
 from fluvial.transport.erased import read_erased
-from fluvial.transport.messages import SILENCE_SECONDS, Offsets, read_to_end
-from fluvial.transport.offsets import offsets_at
+from fluvial.transport.messages import Offsets, PlainRecord
+from fluvial.transport.ranges import read_range
 
 SUFFIX = ".dead-letter"
 BATCH_BYTES = 4 << 20
@@ -33,7 +31,6 @@ PROVENANCE = frozenset({FROM_HEADER, TIMES_HEADER, AT_HEADER, TIMESTAMP_HEADER})
 
 State = Literal["open", "failed again", "redriven", "discarded"]
 STATES: tuple[State, ...] = ("open", "failed again", "redriven", "discarded")
-TIMEOUT_SECONDS = 30.0
 # Commands show only warnings and errors of librdkafka.
 QUIET = {"log_level": 4}
 
@@ -288,7 +285,7 @@ class DeadLetterLog:
 
     def __init__(self, kafka: KafkaSettings, registry: Registry) -> None:
         self._kafka = kafka
-        self._admin = admin_client(kafka, QUIET)
+        self._admin = KafkaAdmin.connect(kafka)
         self._reader = DatumReader(load_schema(DEAD_LETTER), registry.by_id)
         self.unreadable = 0
         self.first_unreadable = ""
@@ -297,15 +294,12 @@ class DeadLetterLog:
         """Return the topics that have a dead-letter topic, with its partition count; ``only`` selects some.
 
         Raises:
-            DeadLetterError: Kafka does not answer, or a topic has no dead-letter topic.
+            DeadLetterError: a topic has no dead-letter topic.
+            TransportError: Kafka does not answer.
         """
-        try:
-            known = self._admin.list_topics(timeout=SILENCE_SECONDS).topics
-        except KafkaException as e:
-            message = f"cannot reach Kafka at {self._kafka.brokers}: {e.args[0].str()}"
-            raise DeadLetterError(message, hint="check it with `fluvial status`") from None
+        known = self._admin.partition_counts()
         own = [name for name in sorted(known) if name.startswith(self._kafka.topic_prefix) and name.endswith(SUFFIX)]
-        counts = {name.removesuffix(SUFFIX): len(known[name].partitions) for name in own}
+        counts = {name.removesuffix(SUFFIX): known[name] for name in own}
         names = [self._kafka.topic(n.removesuffix(SUFFIX)) for n in only]
         for name in names:
             if name not in counts:
@@ -317,7 +311,7 @@ class DeadLetterLog:
         """Return the same for the external sources of some topics.
 
         Raises:
-            DeadLetterError: Kafka does not answer.
+            TransportError: Kafka does not answer.
         """
         names = {topic + SOURCE_SUFFIX for topic in topics}
         return {name: partitions for name, partitions in self.topics().items() if name in names}
@@ -331,7 +325,7 @@ class DeadLetterLog:
         read.
 
         Raises:
-            DeadLetterError, TransportError: Kafka does not answer.
+            TransportError: Kafka does not answer.
             RegistryUnavailableError: the registry does not answer.
         """
         filled = self._non_empty(topics)
@@ -340,10 +334,14 @@ class DeadLetterLog:
         for topic, partitions in topics.items():
             if topic not in filled:
                 continue
-            for m in read_to_end(self._kafka, topic + SUFFIX, partitions, upto, seen):
-                if m.offset() in gone.get((topic + SUFFIX, m.partition() or 0), ()):
+            name = topic + SUFFIX
+            ranges = {at: (0, None if upto is None else upto.get((name, at), 0)) for at in range(partitions)}
+            for partition, record in read_range(self._kafka, name, ranges):
+                if seen is not None:
+                    seen[name, partition] = record.offset + 1
+                if record.offset in gone.get((name, partition), ()):
                     continue
-                letter = self._letter(m)
+                letter = self._parse_letter(record, f"{name}[{partition}]")
                 if letter is None:
                     self.unreadable += 1
                 else:
@@ -352,14 +350,8 @@ class DeadLetterLog:
     def _non_empty(self, topics: Mapping[str, int]) -> set[str]:
         """Return the topics that have dead letters. Most have none, and reading each of them would take time."""
         places = [(t + SUFFIX, p) for t, n in topics.items() for p in range(n)]
-        try:
-            first, last = (
-                offsets_at(self._admin, places, spec, SILENCE_SECONDS)
-                for spec in (OffsetSpec.earliest(), OffsetSpec.latest())
-            )
-        except KafkaException as e:
-            message = f"cannot read the offsets of the dead-letter topics: {e.args[0].str()}"
-            raise DeadLetterError(message, hint="check Kafka with `fluvial status`") from None
+        first = self._admin.first_offsets(places)
+        last = self._admin.end_offsets(places)
         return {at[0].removesuffix(SUFFIX) for at in last if last[at] > first[at]}
 
     def marks(self, topics: Iterable[str]) -> dict[RecordId, HandledMark]:
@@ -368,31 +360,18 @@ class DeadLetterLog:
         Raises:
             TransportError: Kafka does not answer.
         """
-        found: dict[RecordId, HandledMark] = {}
-        names = {t.encode() for t in topics}
-        known = self._admin.list_topics(timeout=SILENCE_SECONDS).topics
-        handled = self._kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
-        if handled not in known:
-            return found
-        for m in read_to_end(self._kafka, handled, len(known[handled].partitions)):
-            key = m.key() or b""
-            if key.rpartition(b"[")[0] not in names:
-                continue
-            place, mark = record_of_key(key), parse_mark(m.value())
-            if place is not None and mark is not None:
-                found[place] = mark
-        return found
+        names = set(topics)
+        handled = ControlTopic[Any](self._kafka, self._kafka.topic(HANDLED_DEAD_LETTERS_TOPIC), mark_value, parse_mark)
+        marks = ((record_of_key(key.encode()), mark) for key, mark in handled.read_all())
+        return {record: mark for record, mark in marks if record and mark and record.topic in names}
 
-    def _letter(self, m: Message) -> StoredDeadLetter | None:
-        value = m.value()
-        if value is None:
+    def _parse_letter(self, record: PlainRecord, location: str) -> StoredDeadLetter | None:
+        if record.value is None:
             return None
         try:
-            d = self._reader.read(value)
+            d = self._reader.read(record.value)
         except SchemaError as e:
-            self.first_unreadable = (
-                self.first_unreadable or f"{m.topic()}[{m.partition()}]@{m.offset()}: {e.message[:60]}"
-            )
+            self.first_unreadable = self.first_unreadable or f"{location}@{record.offset}: {e.message[:60]}"
             return None
         return StoredDeadLetter(
             RecordId(d["topic"], d["partition"], d["offset"], d["timestamp"]),
@@ -402,7 +381,7 @@ class DeadLetterLog:
             d["stage"],
             d["error_type"],
             d["error_message"],
-            m.timestamp()[1],
+            record.timestamp,
             d["payload_left_out"],
         )
 
@@ -442,30 +421,25 @@ class TopicConfigs:
     """Reads the configuration of topics from Kafka, once per topic. Blocking."""
 
     def __init__(self, kafka: KafkaSettings) -> None:
-        self._admin = admin_client(kafka, QUIET)
+        self._admin = KafkaAdmin.connect(kafka)
         self._known: dict[str, TopicConfig] = {}
 
     def get(self, topic: str) -> TopicConfig:
         """Return the configuration of a topic.
 
         Raises:
-            DeadLetterError: Kafka does not answer, or the topic does not exist.
+            DeadLetterError: the topic does not exist.
+            TransportError: Kafka does not answer.
         """
         if topic not in self._known:
-            try:
-                self._known[topic] = self._read(topic)
-            except KafkaException as e:
-                message = f"cannot read the configuration of topic {topic}: {e.args[0].str()}"
-                raise DeadLetterError(message, hint="check Kafka with `fluvial status`") from None
+            self._known[topic] = self._read(topic)
         return self._known[topic]
 
     def _read(self, topic: str) -> TopicConfig:
-        known = self._admin.list_topics(topic, timeout=TIMEOUT_SECONDS).topics[topic]
-        if known.error is not None:
+        if (shape := self._admin.topic_shapes([topic]).get(topic)) is None:
             raise DeadLetterError(f"topic {topic} no longer exists", hint="discard its dead letters")
-        resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
-        config: Any = self._admin.describe_configs([resource], request_timeout=TIMEOUT_SECONDS)[resource].result()
-        keeps = int(config["retention.ms"].value)
-        deletes = "delete" in config["cleanup.policy"].value and keeps >= 0
-        stamps = config["message.timestamp.type"].value == "LogAppendTime"
-        return TopicConfig(len(known.partitions), stamps, keeps if deletes else None)
+        config = self._admin.topic_config(topic)
+        retention_ms = int(config["retention.ms"])
+        deletes = "delete" in config["cleanup.policy"] and retention_ms >= 0
+        log_append_time = config["message.timestamp.type"] == "LogAppendTime"
+        return TopicConfig(shape.partitions, log_append_time, retention_ms if deletes else None)

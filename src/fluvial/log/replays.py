@@ -15,7 +15,10 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 
-READING, WRITING, DONE, REFUSED = "reading", "writing", "done", "refused"
+READING = "reading"
+WRITING = "writing"
+DONE = "done"
+REFUSED = "refused"
 # A replay across partitions has ended, but could not write windows of split keys that were still open.
 PARTIAL = "partial"
 
@@ -84,7 +87,7 @@ class ReplayRecords:
 
     def allocate(self, record: ReplayRecord) -> ReplayRecord:
         """Store a new replay under the next generation, above those of the worker and of the pipeline's replays."""
-        taken = [r.generation for r in self.of(record.pipeline)]
+        taken = [run.generation for run in self.of(record.pipeline)]
         generation = max([record.worker_generation, *taken]) + 1
         marks = ", ".join("%s" for _ in _COLUMNS)
         query = f"INSERT INTO {self._table} ({', '.join(_COLUMNS)}) VALUES ({marks}) IF NOT EXISTS"  # noqa: S608
@@ -118,13 +121,13 @@ class ReplayRecords:
 
 
 def _record(row: Any) -> ReplayRecord:
-    held = dict(zip(_COLUMNS, row, strict=True))
+    values = dict(zip(_COLUMNS, row, strict=True))
     for name in ("range_begin", "range_end", "started_at", "updated_at"):
-        held[name] = held[name].replace(tzinfo=UTC)
+        values[name] = values[name].replace(tzinfo=UTC)
     for name in ("starts", "ends"):
-        held[name] = dict(held[name] or {})
-    held["finished"] = frozenset(held["finished"] or ())
-    return ReplayRecord(**held)
+        values[name] = dict(values[name] or {})
+    values["finished"] = frozenset(values["finished"] or ())
+    return ReplayRecord(**values)
 
 
 def _values(record: ReplayRecord) -> tuple[Any, ...]:
@@ -171,5 +174,5 @@ def hiding_replay(runs: list[ReplayRecord], generation: int) -> ReplayRecord | N
     Normally a replay has a higher generation than the worker, because it corrects the worker's rows. It is a problem
     only if the worker's generation was raised since, but not above that of the replay.
     """
-    found = [r for r in runs if r.into_result_topic and r.worker_generation < generation <= r.generation]
-    return max(found, key=lambda r: r.generation, default=None)
+    hiding = [run for run in runs if run.into_result_topic and run.worker_generation < generation <= run.generation]
+    return max(hiding, key=lambda run: run.generation, default=None)

@@ -1,31 +1,20 @@
 """Read ranges of offsets again: from a topic, outside of any consumer group, or from the files of ``fluvial archive``."""
 
 import asyncio
-import time
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Protocol
 
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import OffsetSpec
-
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import Place, archived_bounds, archived_gaps, archived_partitions, first_since, read_archive
 from fluvial.columnar.records import RecordColumns
-from fluvial.errors import TransportError
 from fluvial.log.replays import ReplayError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client, partition_counts
-from fluvial.transport.offsets import list_offsets
-from fluvial.transport.reading import LogReader
+from fluvial.transport.admin import KafkaAdmin, partitions_of
+from fluvial.transport.reading import LogReader, read_batches
 
-POLL_SECONDS = 0.5
-SILENCE_SECONDS = 60.0
-TIMEOUT_SECONDS = 30.0
 FETCH_BYTES = 2 << 20
-# Without this, librdkafka logs discarded responses on stderr.
-QUIET = {"log_level": 4}
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,7 +50,7 @@ class LogSource(Protocol):
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None: ...
     async def extent(self, timestamp_ms: int) -> LogExtent: ...
-    def read(self, stretches: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]: ...
+    def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]: ...
 
 
 class TopicSource:
@@ -97,37 +86,20 @@ class TopicSource:
         Raises:
             TransportError: Kafka does not answer.
         """
-        count = (await asyncio.to_thread(partition_counts, self._kafka, {self._topic}))[self._topic]
+        admin = await asyncio.to_thread(KafkaAdmin.connect, self._kafka)
+        counts = await asyncio.to_thread(admin.partition_counts, [self._topic])
+        places = partitions_of({self._topic: counts[self._topic]})
         # Look up timestamps first: records that arrive meanwhile are then included.
-        since = await asyncio.to_thread(_since, self._kafka, self._topic, range(count), max(timestamp_ms, 0))
-        bounds = await self._reader.bounds((self._topic, p) for p in range(count))
-        return LogExtent({p: at for (_, p), at in bounds.items()}, since)
+        since = await asyncio.to_thread(admin.first_since, dict.fromkeys(places, max(timestamp_ms, 0)))
+        bounds = await self._reader.bounds(places)
+        return LogExtent(
+            {partition: bounds[topic, partition] for topic, partition in places},
+            {partition: since.get((topic, partition)) for topic, partition in places},
+        )
 
-    async def read(self, stretches: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]:
-        """Yield the batches of all partitions, in offset order per partition; the last one may extend beyond the end.
-
-        Raises:
-            TransportError: Kafka does not answer, or retention has deleted records.
-        """
-        left = {p: end for p, (start, end) in stretches.items() if start < end}
-        self._reader.start({(self._topic, p): stretches[p][0] for p in left})
-        last_batch = time.monotonic()
-        while left:
-            found = await self._reader.fetch(POLL_SECONDS)
-            if found:
-                last_batch = time.monotonic()
-            elif time.monotonic() - last_batch > SILENCE_SECONDS:
-                raise TransportError(
-                    f"no records of {self._topic} received for {SILENCE_SECONDS:.0f} s",
-                    hint="check Kafka with `fluvial status`",
-                )
-            for batch in found:
-                if batch.partition not in left:
-                    continue  # fetched before its partition was finished
-                if batch.next_offset >= left[batch.partition]:
-                    del left[batch.partition]
-                    self._reader.stop((self._topic, batch.partition))
-                yield batch
+    def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]:
+        """Yield the batches of each partition from a first offset to an end; see `read_batches`."""
+        return read_batches(self._reader, self._topic, ranges)
 
 
 def log_extent(kafka: KafkaSettings, topic: str) -> LogExtent:
@@ -142,20 +114,6 @@ def log_extent(kafka: KafkaSettings, topic: str) -> LogExtent:
             return await source.extent(0)
 
     return asyncio.run(look_up())
-
-
-def _since(
-    kafka: KafkaSettings, topic: str, partitions: Iterable[int], timestamp_ms: int
-) -> dict[int, tuple[int, int] | None]:
-    admin = admin_client(kafka, QUIET)
-    specs = {(topic, p): OffsetSpec.for_timestamp(timestamp_ms) for p in partitions}
-    try:
-        answers = list_offsets(admin, specs, TIMEOUT_SECONDS)
-    except KafkaException as e:
-        raise TransportError(
-            f"Kafka at {kafka.brokers} does not answer: {e.args[0].str()}", hint="check it with `fluvial status`"
-        ) from None
-    return {p: None if at.offset < 0 else (at.offset, at.timestamp) for (_, p), at in answers.items()}
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,25 +155,25 @@ class ArchiveSource:
         """
         return await asyncio.to_thread(self._extent, timestamp_ms)
 
-    async def read(self, stretches: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]:
+    async def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]:
         """Yield the batches of all partitions in turn, each partition's in offset order.
 
         Raises:
             ArchiveError: a file is damaged, or offsets are missing.
         """
-        at = {p: start for p, (start, end) in stretches.items() if start < end}
+        next_offsets = {partition: begin for partition, (begin, end) in ranges.items() if begin < end}
         files = {
-            p: read_archive(self._directory, self._topic, p, start=start, end=stretches[p][1])
-            for p, start in at.items()
+            partition: read_archive(self._directory, self._topic, partition, start=begin, end=ranges[partition][1])
+            for partition, begin in next_offsets.items()
         }
         while files:
-            for p in list(files):
-                records = await asyncio.to_thread(next, files[p], None)
+            for partition in list(files):
+                records = await asyncio.to_thread(next, files[partition], None)
                 if records is None:
-                    del files[p]
+                    del files[partition]
                     continue
-                first, at[p] = at[p], records.next_offset
-                yield ArchivedBatch(p, first, records.next_offset, records)
+                yield ArchivedBatch(partition, next_offsets[partition], records.next_offset, records)
+                next_offsets[partition] = records.next_offset
 
     def _extent(self, timestamp_ms: int) -> LogExtent:
         partitions = archived_partitions(self._directory, self._topic)
@@ -224,12 +182,13 @@ class ArchiveSource:
                 f"{self._directory} contains no archive of {self._topic}",
                 hint=f"`fluvial archive {self._topic} --to {self._directory}` creates one",
             )
-        bounds, since = {}, {}
-        for p in partitions:
-            at = self._directory, self._topic, p
-            first, end = archived_bounds(*at)
-            since[p] = found = first_since(*at, timestamp_ms)
+        bounds = {}
+        since = {}
+        for partition in partitions:
+            location = self._directory, self._topic, partition
+            first, end = archived_bounds(*location)
+            since[partition] = start = first_since(*location, timestamp_ms)
             # A gap before the range is treated like deleted records. A gap within the range stops reading.
-            before = [after for _, after in archived_gaps(*at) if found is not None and after <= found[0]]
-            bounds[p] = max([first, *before]), end
+            gap_ends = [after for _, after in archived_gaps(*location) if start is not None and after <= start[0]]
+            bounds[partition] = max([first, *gap_ends]), end
         return LogExtent(bounds, since)

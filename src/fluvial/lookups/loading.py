@@ -14,8 +14,8 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.operators.lookup.enrichment import Lookups
 from fluvial.transport.admin import partition_counts
+from fluvial.transport.control import ControlTopic
 from fluvial.transport.deployment import DeploymentRecord
-from fluvial.transport.messages import read_to_end, write_records
 
 
 def load_lookups(kafka: KafkaSettings, schemas: SchemaSource, pipelines: Sequence[PlannedPipeline]) -> Lookups:
@@ -37,23 +37,24 @@ def load_started_lookups(
     lookups = load_lookups(settings.kafka, schemas, pipelines)
     if not lookups.tables:
         return lookups
-    topic = settings.kafka.topic(starts_topic(settings.worker.group))
-    partition_counts(settings.kafka, {topic})  # fails if it is missing
+    name = settings.kafka.topic(starts_topic(settings.worker.group))
+    partition_counts(settings.kafka, {name})  # fails if it is missing
+    topic = ControlTopic[int](settings.kafka, name, lambda position: b"%d" % position, int, is_required=True)
     joins = {
         f"{pipeline.name}|{deployment.generation(pipeline.name)}|{table.lookup.name}|{table.log_id}": (pipeline, table)
         for pipeline in pipelines
         for table in lookups.tables_of(pipeline)
     }
-    recorded = _read_starts(settings.kafka, topic)
-    if missing := {key: b"%d" % table.end for key, (_, table) in joins.items() if key not in recorded}:
-        write_records(settings.kafka, topic, missing)
-        recorded = _read_starts(settings.kafka, topic)
+    recorded = _read_starts(topic)
+    if missing := {key: table.end for key, (_, table) in joins.items() if key not in recorded}:
+        topic.write(missing)
+        recorded = _read_starts(topic)
     for table in lookups.tables.values():  # another process may just have recorded a later position
         lookups.read_new(table)
     starts = {(pipeline.name, table.lookup.name): recorded[key] for key, (pipeline, table) in joins.items()}
     return replace(lookups, starts=starts)
 
 
-def _read_starts(kafka: KafkaSettings, topic: str) -> Mapping[str, int]:
-    messages = list(read_to_end(kafka, topic, 1))
-    return {(message.key() or b"").decode(): int(message.value() or 0) for message in reversed(messages)}
+def _read_starts(topic: ControlTopic[int]) -> Mapping[str, int]:
+    """Return the first value of each key."""
+    return dict(reversed(list(topic.read_all())))

@@ -3,14 +3,11 @@
 import asyncio
 import logging
 import threading
-import time
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import numpy as np
-from confluent_kafka import IsolationLevel, KafkaException
-from confluent_kafka.admin import OffsetSpec
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
@@ -21,15 +18,12 @@ from fluvial.errors import ProvisioningError, TransportError
 from fluvial.plan.lookup_plans import version_schema
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators.lookup.table import LookupTable
-from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_ids
+from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.erased import read_erased, without_erased
-from fluvial.transport.messages import SILENCE_SECONDS, columns_of
-from fluvial.transport.offsets import list_offsets
-from fluvial.transport.reading import LogReader
+from fluvial.transport.messages import columns_of
+from fluvial.transport.reading import LogReader, read_batches
 
 log = logging.getLogger(__name__)
-
-POLL_SECONDS = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,14 +60,14 @@ class LookupLog:
                 hint="delete it, run `fluvial init`, and load the versions again",
             )
         self._kafka = kafka
-        self._admin = admin_client(kafka, {"log_level": 2})
+        self._admin = KafkaAdmin.connect(kafka)
         self._decoder = Decoder(version_schema(lookup), schemas)
         self._erased = read_erased(kafka, [self.topic])
         self._extending = threading.Lock()
 
     def new_table(self) -> LookupTable:
         """Return a table with all versions."""
-        table = LookupTable(self.lookup, topic_ids(self._admin, [self.topic]).get(self.topic, ""))
+        table = LookupTable(self.lookup, self._admin.topic_ids([self.topic]).get(self.topic, ""))
         self.extend(table)
         return table
 
@@ -86,7 +80,8 @@ class LookupLog:
 
     def read(self, begin: int = 0) -> StoredVersions:
         """Return the versions from an offset on. Records that are no versions are logged and left out."""
-        end, batches = self._end_offset(), [columns_of(self.topic, 0, [], begin)]
+        end = self._admin.last_stable_offset((self.topic, 0))
+        batches = [columns_of(self.topic, 0, [], begin)]
         if end > begin:
             # The caller's thread may have an event loop of its own.
             with ThreadPoolExecutor(1, "fluvial-lookups") as pool:
@@ -99,30 +94,9 @@ class LookupLog:
             parts[-1].end,
         )
 
-    def _end_offset(self) -> int:
-        try:
-            last = {(self.topic, 0): OffsetSpec.latest()}
-            (answer,) = list_offsets(self._admin, last, ANSWER_SECONDS, IsolationLevel.READ_COMMITTED).values()
-            return int(answer.offset)
-        except KafkaException as e:
-            raise TransportError(
-                f"cannot read {self.topic}: {e.args[0].str()}", hint="check Kafka: `fluvial status`"
-            ) from None
-
     async def _fetch(self, begin: int, end: int) -> list[RecordColumns]:
-        batches, last_answer = [], time.monotonic()
         async with LogReader(self._kafka, {self.topic}) as reader:
-            reader.start({(self.topic, 0): begin})
-            while begin < end:
-                for batch in await reader.fetch(POLL_SECONDS):
-                    batches.append(batch.columns())
-                    begin, last_answer = batch.next_offset, time.monotonic()
-                if time.monotonic() - last_answer > SILENCE_SECONDS:
-                    raise TransportError(
-                        f"cannot read {self.topic}: no answer for {SILENCE_SECONDS:.0f} s",
-                        hint="check Kafka: `fluvial status`",
-                    )
-        return batches
+            return [batch.columns() async for batch in read_batches(reader, self.topic, {0: (begin, end)})]
 
     def _decode(self, records: RecordColumns) -> StoredVersions:
         try:

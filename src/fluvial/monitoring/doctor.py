@@ -25,7 +25,13 @@ from fluvial.provision.topics import ensure_topics, topic_specs
 from fluvial.query import describe_table, describe_tables, known_keys
 from fluvial.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
 from fluvial.settings import Settings
-from fluvial.transport.admin import RIGHTS_HINT, admin_client, missing_topic
+from fluvial.transport.admin import (
+    MISSING_GROUP,
+    RIGHTS_HINT,
+    KafkaAdmin,
+    KafkaRequestError,
+    partitions_of,
+)
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.web.keys import KeyFile
 from fluvial.web.loopback import is_loopback
@@ -114,47 +120,39 @@ def _check_server(area: str, check: Callable[[], list[Advice]]) -> list[Advice]:
 
 
 def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
-    from confluent_kafka import KafkaException
-
-    admin = admin_client(settings.kafka, {"log_level": 0})
-    try:
-        known = admin.list_topics(timeout=TIMEOUT_SECONDS)
-        yield Advice("ok", "kafka", f"{count_of(len(known.brokers), 'broker')} at {settings.kafka.brokers}")
-        wanted = max(settings.kafka.replication_factor, settings.kafka.min_insync_replicas)
-        if wanted > len(known.brokers):
-            yield Advice(
-                "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {wanted} replicas configured",
-                "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status`)",
-            )  # fmt: skip
-        specs = topic_specs(catalog, settings.kafka, settings.worker.group)
-        missing = [s.name for s in specs if s.name not in known.topics]
-        if missing:
-            more = f" ({len(missing) - 1} more like it)" if len(missing) > 1 else ""
-            reason = missing_topic(admin, missing[0])
-            yield Advice("error", "topics", f"{reason.message}{more}", "services cannot read or write it", reason.hint)
-        present = [s for s in specs if s.name in known.topics]
-        yield from _findings("topics", ensure_topics(admin, present, TIMEOUT_SECONDS))
-        lacking = [
-            name
-            for name in (s.name for s in present)
-            if any(len(p.isrs) < len(p.replicas) for p in known.topics[name].partitions.values())
-        ]
-        if lacking:
-            yield Advice(
-                "error", "topics", f"{', '.join(lacking[:3])}: partitions lack in-sync replicas",
-                "losing another broker may lose acknowledged events", "check that all brokers run and catch up",
-            )  # fmt: skip
-        yield from check_groups(settings, admin)
-        if not missing:
-            yield from check_partitioning(settings, catalog)
-        yield from _future(
-            settings, admin, [t.name for t in catalog.topics if t.role == "events" and t.name in known.topics]
-        )
-    except KafkaException as e:
-        raise FluvialError(
-            f"Kafka at {settings.kafka.brokers} does not answer: {e.args[0].str()}",
-            hint="`fluvial up` starts a local server; otherwise check kafka.brokers and the network",
-        ) from None
+    admin = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS)
+    known = admin.metadata()
+    yield Advice("ok", "kafka", f"{count_of(len(known.brokers), 'broker')} at {settings.kafka.brokers}")
+    wanted = max(settings.kafka.replication_factor, settings.kafka.min_insync_replicas)
+    if wanted > len(known.brokers):
+        yield Advice(
+            "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {wanted} replicas configured",
+            "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status`)",
+        )  # fmt: skip
+    specs = topic_specs(catalog, settings.kafka, settings.worker.group)
+    missing = [s.name for s in specs if s.name not in known.topics]
+    if missing:
+        more = f" ({len(missing) - 1} more like it)" if len(missing) > 1 else ""
+        reason = admin.explain_missing(missing[0])
+        yield Advice("error", "topics", f"{reason.message}{more}", "services cannot read or write it", reason.hint)
+    present = [s for s in specs if s.name in known.topics]
+    yield from _findings("topics", ensure_topics(admin.client, present, TIMEOUT_SECONDS))
+    lacking = [
+        name
+        for name in (s.name for s in present)
+        if any(len(p.isrs) < len(p.replicas) for p in known.topics[name].partitions.values())
+    ]
+    if lacking:
+        yield Advice(
+            "error", "topics", f"{', '.join(lacking[:3])}: partitions lack in-sync replicas",
+            "losing another broker may lose acknowledged events", "check that all brokers run and catch up",
+        )  # fmt: skip
+    yield from check_groups(settings, admin)
+    if not missing:
+        yield from check_partitioning(settings, catalog)
+    yield from _future(
+        settings, admin, [t.name for t in catalog.topics if t.role == "events" and t.name in known.topics]
+    )
 
 
 def check_partitioning(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
@@ -184,23 +182,22 @@ def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             yield Advice("error", "stores", cause, why, APPLY_HINT)
 
 
-def check_groups(settings: Settings, admin: Any) -> Iterator[Advice]:
+def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:
     """Return findings about the consumer groups of workers and sinks. Blocking."""
-    from confluent_kafka import KafkaError, KafkaException
-
     for role, group in (("worker", settings.worker.group), ("sink", settings.sink.group)):
         try:
-            found = admin.describe_consumer_groups([group], request_timeout=TIMEOUT_SECONDS)[group].result()
-            state, members = found.state.name.lower(), len(found.members)
-        except KafkaException as e:
-            if e.args[0].code() == KafkaError.GROUP_AUTHORIZATION_FAILED:
+            description = admin.describe_group(group)
+        except KafkaRequestError as e:
+            if e.is_denied:
                 yield Advice(
                     "error", "groups", f"Kafka's user lacks the permission Describe for group {group}",
                     f"it is unknown whether a {role} is running", RIGHTS_HINT,
                 )  # fmt: skip
                 continue
-            state, members = "dead", 0
-        if state in ("dead", "empty"):
+            description = MISSING_GROUP
+        state = description.state
+        members = len(description.members)
+        if state in ("missing", "empty"):
             yield Advice(
                 "note",
                 "groups",
@@ -217,16 +214,11 @@ def check_groups(settings: Settings, admin: Any) -> Iterator[Advice]:
             )  # fmt: skip
 
 
-def _future(settings: Settings, admin: Any, topics: list[str]) -> Iterator[Advice]:
+def _future(settings: Settings, admin: KafkaAdmin, topics: list[str]) -> Iterator[Advice]:
     """Check for records with timestamps in the future, which mean that the clock of a broker or producer is ahead."""
-    from confluent_kafka.admin import OffsetSpec
-
-    from fluvial.transport.offsets import list_offsets
-
-    known = admin.list_topics(timeout=TIMEOUT_SECONDS).topics
-    places = {(t, p): OffsetSpec.max_timestamp() for t in topics for p in known[t].partitions}
-    answers = list_offsets(admin, places, TIMEOUT_SECONDS)
-    newest = max((answer.timestamp for answer in answers.values()), default=-1)
+    counts = admin.partition_counts()
+    places = partitions_of({topic: counts[topic] for topic in topics})
+    newest = max(admin.newest_timestamps(places).values(), default=-1)
     ahead = newest / 1000 - time.time()
     if ahead > SKEW_SECONDS:
         yield Advice(

@@ -9,11 +9,9 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from concurrent.futures import TimeoutError as NotInTime
-from dataclasses import asdict, dataclass
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
 from typing import Any
-
-from confluent_kafka import Consumer, KafkaException, TopicPartition
-from confluent_kafka.admin import OffsetSpec
 
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.topics import SOURCE_SUFFIX
@@ -29,9 +27,9 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointFollower, StateId, checkpoint_topic
-from fluvial.transport.admin import CommittedOffsets, admin_client
-from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.offsets import offsets_at
+from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
+from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 from fluvial.verify.audit.ledger import LedgerLine
 
 # Fields in epoch milliseconds that JSON contains in RFC 3339.
@@ -243,9 +241,9 @@ class KafkaObserver:
 
     def __init__(self, kafka: KafkaSettings) -> None:
         self._kafka = kafka
-        self._admin = admin_client(kafka, {"log_level": 0})
+        self._admin = KafkaAdmin.connect(kafka, TIMEOUT_SECONDS)
         self._committed: dict[str, CommittedOffsets] = {}
-        self._reader: Consumer | None = None
+        self._reader = RecordReader(kafka, ReadOptions("fluvial-look", SMALL_FETCHES, AGES_SECONDS))
 
     def observe(self, topics: Iterable[str], groups: Mapping[str, Sequence[str]]) -> KafkaState:
         """Return the state of the topics, and of each group in its own topics.
@@ -253,82 +251,51 @@ class KafkaObserver:
         Raises:
             TransportError: Kafka does not answer.
         """
-        try:
-            return self._observe(set(topics), groups)
-        except KafkaException as e:
-            message = e.args[0].str() if e.args else str(e)
-            raise TransportError(f"Kafka at {self._kafka.brokers} does not answer: {message}") from None
+        metadata = self._admin.metadata()
+        partitions = {name: metadata.topics[name].partitions for name in topics if name in metadata.topics}
+        places = [(name, partition) for name in partitions for partition in partitions[name]]
+        state = KafkaState(
+            brokers=len(metadata.brokers),
+            begins=self._admin.first_offsets(places),
+            ends=self._admin.end_offsets(places),
+            under_replicated={
+                name: sum(len(p.isrs) < len(p.replicas) for p in partitions[name].values()) for name in partitions
+            },
+            groups={name: self._read_group(name, [p for p in places if p[0] in groups[name]]) for name in groups},
+            ages={},
+        )
+        return replace(state, ages=self._read_ages(state, groups))
 
     def close(self) -> None:
         """Close the connections."""
         for committed in self._committed.values():
             committed.close()
-        if self._reader is not None:
-            self._reader.close()
-        self._committed, self._reader = {}, None
+        self._committed = {}
+        self._reader.close()
 
-    def _observe(self, topics: set[str], groups: Mapping[str, Sequence[str]]) -> KafkaState:
-        metadata = self._admin.list_topics(timeout=TIMEOUT_SECONDS)
-        known = {name: t for name, t in metadata.topics.items() if name in topics}
-        places = [(name, p) for name, t in known.items() for p in t.partitions]
-        begins = offsets_at(self._admin, places, OffsetSpec.earliest(), TIMEOUT_SECONDS)
-        ends = offsets_at(self._admin, places, OffsetSpec.latest(), TIMEOUT_SECONDS)
-        found = {name: self._group(name, [p for p in ends if p[0] in read]) for name, read in groups.items()}
-        facts = KafkaState(
-            len(metadata.brokers), begins, ends,
-            {name: sum(len(p.isrs) < len(p.replicas) for p in t.partitions.values()) for name, t in known.items()},
-            found, {},
-        )  # fmt: skip
-        waiting = {
-            (group, *place): max(g.committed.get(place, 0), begins[place])
-            for group, g in found.items()
-            for place in ends
-            if place[0] in groups[group] and facts.lag(group, place)
-        }
-        return KafkaState(facts.brokers, begins, ends, facts.under_replicated, found, self._ages(waiting))
-
-    def _group(self, name: str, places: list[PartitionId]) -> GroupState:
+    def _read_group(self, name: str, places: list[PartitionId]) -> GroupState:
         if name not in self._committed:
             self._committed[name] = CommittedOffsets(self._kafka, name)
         committed = self._committed[name].read(places, TIMEOUT_SECONDS)
         try:
-            described = self._admin.describe_consumer_groups([name], request_timeout=TIMEOUT_SECONDS)[name].result()
-        except KafkaException:
-            return GroupState("missing", 0, committed)
-        state = described.state.name.lower()
-        return GroupState("missing" if state == "dead" else state, len(described.members), committed)
+            group = self._admin.describe_group(name)
+        except TransportError:
+            group = MISSING_GROUP
+        return GroupState(group.state, len(group.members), committed)
 
-    def _ages(self, waiting: Mapping[tuple[str, str, int], int]) -> dict[tuple[str, str, int], float]:
-        """Return the age in seconds of the first record at or after each offset, without those not received in time."""
-        if not waiting:
-            return {}
-        if self._reader is None:
-            self._reader = Consumer(
-                librdkafka_config(self._kafka)
-                | {
-                    "group.id": self._kafka.id("fluvial-look"), "enable.auto.commit": False, "log_level": 2,
-                    "fetch.wait.max.ms": 50,
-                    "queued.min.messages": 1, "fetch.message.max.bytes": 64 << 10, "auto.offset.reset": "earliest",
-                }
-            )  # fmt: skip
-        found: dict[tuple[str, str, int], float] = {}
+    def _read_ages(self, state: KafkaState, groups: Mapping[str, Sequence[str]]) -> dict[tuple[str, str, int], float]:
+        """Return the age in seconds of each group's oldest uncommitted records, without those not received in time."""
+        ages: dict[tuple[str, str, int], float] = {}
         deadline = time.monotonic() + AGES_SECONDS
-        while waiting and time.monotonic() < deadline:
-            # If two groups wait at different offsets of a partition, the second one is read in the next round.
-            now = {(topic, p): (group, offset) for (group, topic, p), offset in reversed(list(waiting.items()))}
-            self._reader.assign([TopicPartition(*place, offset) for place, (_, offset) in now.items()])
-            left = set(now)
-            while left and time.monotonic() < deadline:
-                for m in self._reader.consume(200, timeout=0.1):
-                    place = (str(m.topic()), m.partition())
-                    if m.error() is None and place in left:
-                        left.discard(place)
-                        found[(now[place][0], *place)] = max(0.0, time.time() - m.timestamp()[1] / 1000)
-            waiting = {
-                at: offset for at, offset in waiting.items() if at not in found and now.get(at[1:], at)[0] != at[0]
-            }
-        self._reader.unassign()
-        return found
+        for group, topics in groups.items():
+            lags = {place: state.lag(group, place) for place in state.ends if place[0] in topics}
+            offsets = {place: state.ends[place] - lag for place, lag in lags.items() if lag}
+            with suppress(TransportError):
+                for (topic, partition), record in self._reader.read_first(offsets):
+                    ages[group, topic, partition] = max(0.0, time.time() - record.timestamp / 1000)
+            if time.monotonic() > deadline:
+                break
+        return ages
 
 
 # Time limit for each server.

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from importlib import import_module
@@ -27,7 +27,7 @@ from fluvial.errors import FluvialError
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
 
 if TYPE_CHECKING:
-    from confluent_kafka import KafkaError
+    from fluvial.transport.admin import KafkaAdmin
 
 log = logging.getLogger(__name__)
 
@@ -43,7 +43,7 @@ ADDRESSES: dict[Server, str] = {
 ANSWER_TIMEOUT_SECONDS = 4.0
 # What the attempts import: on a busy machine that takes seconds, which are no delay of the servers.
 LIBRARIES: dict[Server, tuple[str, ...]] = {
-    "kafka": ("confluent_kafka.admin", "fluvial.transport.connection"),
+    "kafka": ("fluvial.transport.admin",),
     "registry": ("httpx",),
 }
 # If all brokers refuse connections, librdkafka has tried all of their addresses within this time.
@@ -210,45 +210,26 @@ def _of_socket(error: OSError) -> _Failure:
 
 def _probe_kafka(kafka: KafkaSettings) -> None:
     """Request metadata as every client does, with TLS and login."""
-    from confluent_kafka import KafkaError, KafkaException
+    from fluvial.transport.admin import probe_kafka
 
-    from fluvial.transport.admin import admin_client
-
-    errors: list[KafkaError] = []
     try:
-        # With OAuth, the client requests a token here.
-        admin = admin_client(kafka, {"log_level": 0, "error_cb": errors.append})
-    except KafkaException as e:
-        raise _Failure(e.args[0].str(), "the [kafka] settings") from None
+        errors = probe_kafka(kafka, ANSWER_TIMEOUT_SECONDS, KAFKA_STEP_SECONDS)
     except FluvialError as e:
         raise _Failure(e.message, "the [kafka] settings") from None
-    deadline = time.monotonic() + ANSWER_TIMEOUT_SECONDS
-    while True:
-        # A host name may have several addresses, so the first error is not conclusive.
-        all_failed = any(e.code() == KafkaError._ALL_BROKERS_DOWN for e in errors)
-        before = len(errors)
-        try:
-            admin.list_topics(timeout=KAFKA_STEP_SECONDS)
-        except KafkaException:
-            admin.poll(0)
-        else:
-            return
-        if (all_failed and len(errors) > before) or time.monotonic() > deadline:
-            raise _of_kafka(errors)
+    if errors is not None:
+        raise _of_kafka(errors)
 
 
-def _of_kafka(errors: "list[KafkaError]") -> _Failure:
-    from confluent_kafka import KafkaError
-
-    texts = {e.code(): e.str() for e in errors}
-    if KafkaError._AUTHENTICATION in texts:
-        reason = _detail(texts[KafkaError._AUTHENTICATION])
+def _of_kafka(texts: dict[str, str]) -> _Failure:
+    """Explain librdkafka's errors, which are given by name."""
+    if "_AUTHENTICATION" in texts:
+        reason = _detail(texts["_AUTHENTICATION"])
         return _Failure(reason, "kafka.security_protocol and kafka.sasl_*")
-    if KafkaError._BAD_MSG in texts:
+    if "_BAD_MSG" in texts:
         return _Failure(OTHER_SERVER)
-    if KafkaError._RESOLVE in texts:
+    if "_RESOLVE" in texts:
         return _Failure("the host name does not resolve")
-    text = texts.get(KafkaError._SSL) or texts.get(KafkaError._TRANSPORT, "")
+    text = texts.get("_SSL") or texts.get("_TRANSPORT", "")
     if "SSL" in text:
         return _Failure(f"no TLS: {_detail(text)}", "kafka.security_protocol and kafka.ssl_ca_location")
     if "refused" in text:
@@ -433,28 +414,17 @@ def kafka_status(settings: KafkaSettings) -> KafkaStatus:
     Raises:
         FluvialError: Kafka does not answer.
     """
-    from confluent_kafka import KafkaException
-    from confluent_kafka.admin import OffsetSpec
+    from fluvial.transport.admin import KafkaAdmin
 
-    from fluvial.transport.admin import admin_client
-    from fluvial.transport.offsets import offsets_at
-
-    admin = admin_client(settings, {"log_level": 0})
-    try:
-        metadata = admin.list_topics(timeout=TIMEOUT_SECONDS)
-        names = [
-            name for name in metadata.topics if name.startswith(settings.topic_prefix) and not name.startswith("__")
-        ]
-        topics = {
-            name: metadata.topics[name]
-            for name in sorted({*names, *_sources(settings, names)} & metadata.topics.keys())
-        }
-        places = [(name, p) for name, t in topics.items() for p in t.partitions]
-        begins = offsets_at(admin, places, OffsetSpec.earliest(), TIMEOUT_SECONDS)
-        ends = offsets_at(admin, places, OffsetSpec.latest(), TIMEOUT_SECONDS)
-        groups = _groups(settings, admin, begins, ends)
-    except KafkaException as e:
-        raise FluvialError(f"Kafka at {settings.brokers} does not answer: {e.args[0].str()}") from None
+    admin = KafkaAdmin.connect(settings, TIMEOUT_SECONDS)
+    metadata = admin.metadata()
+    names = [name for name in metadata.topics if name.startswith(settings.topic_prefix) and not name.startswith("__")]
+    names += _sources(settings, names)
+    topics = {name: metadata.topics[name] for name in sorted(names) if name in metadata.topics}
+    places = [(name, partition) for name, topic in topics.items() for partition in topic.partitions]
+    begins = admin.first_offsets(places)
+    ends = admin.end_offsets(places)
+    groups = _groups(settings, admin, begins, ends)
     brokers = tuple(f"{b.host}:{b.port}" for _, b in sorted(metadata.brokers.items()))
     return KafkaStatus(brokers, tuple(_topic(name, t, begins, ends) for name, t in topics.items()), groups)
 
@@ -554,19 +524,15 @@ def _topic(name: str, topic: Any, begins: dict[Any, int], ends: dict[Any, int]) 
 
 
 def _groups(
-    settings: KafkaSettings, admin: Any, begins: dict[Any, int], ends: dict[Any, int]
+    settings: KafkaSettings, admin: "KafkaAdmin", begins: dict[Any, int], ends: dict[Any, int]
 ) -> tuple[GroupStatus, ...]:
-    from fluvial.transport.admin import CommittedOffsets
+    from fluvial.transport.groups import CommittedOffsets
 
-    listed = admin.list_consumer_groups(request_timeout=TIMEOUT_SECONDS).result().valid
-    found = []
-    for group in sorted(listed, key=lambda g: str(g.group_id)):
-        committed = CommittedOffsets(settings, group.group_id)
-        lags: dict[str, int] = {}
-        for at, offset in committed.read(ends, TIMEOUT_SECONDS).items():
-            lags[at[0]] = lags.get(at[0], 0) + max(0, ends[at] - max(offset, begins[at]))
-        committed.close()
-        found += [
-            GroupStatus(group.group_id, group.state.name.lower(), topic, lag) for topic, lag in sorted(lags.items())
-        ]
-    return tuple(found)
+    statuses = []
+    for group, state in sorted(admin.group_states().items()):
+        lags = Counter[str]()
+        with closing(CommittedOffsets(settings, group)) as committed:
+            for place, offset in committed.read(ends, TIMEOUT_SECONDS).items():
+                lags[place[0]] += max(0, ends[place] - max(offset, begins[place]))
+        statuses += [GroupStatus(group, state, topic, lag) for topic, lag in sorted(lags.items())]
+    return tuple(statuses)

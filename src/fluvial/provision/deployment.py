@@ -2,8 +2,6 @@
 
 from pathlib import Path
 
-from confluent_kafka.admin import AdminClient
-
 from fluvial.avro.registry import COMPATIBILITY, Registry
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.cassandra import connected
@@ -25,7 +23,7 @@ from fluvial.provision.tables import (
 from fluvial.provision.topics import ensure_topics, topic_specs
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.admin import ANSWER_SECONDS, admin_client, topic_shapes
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT
 
 SHIPPED_SCOPE = "fluvial"
@@ -49,9 +47,9 @@ def provision(
         SchemaError: the declarations do not match the Avro files, or a schema is incompatible with a registered one.
         RegistryUnavailableError: the registry is unavailable.
     """
-    admin = admin_client(kafka)
+    admin = KafkaAdmin.connect(kafka)
     sources = [_source(admin, topic, catalog) for topic in catalog.external_topics()]
-    findings = [*ensure_topics(admin, topic_specs(catalog, kafka, worker_group)), *sources]
+    findings = [*ensure_topics(admin.client, topic_specs(catalog, kafka, worker_group)), *sources]
     with Registry(registry) as client:
         findings += [_subject(client, topic) for topic in catalog.topics]
     with connected(cassandra, "write") as session:
@@ -59,7 +57,7 @@ def provision(
     return ProvisioningReport(tuple(findings))
 
 
-def _source(admin: AdminClient, topic: Topic, catalog: Catalog) -> Finding:
+def _source(admin: KafkaAdmin, topic: Topic, catalog: Catalog) -> Finding:
     """Check the source of a topic. It may be missing: its producer, or the rights to read it, can come later."""
     from fluvial.producers.external.fields import FieldMapping  # slow to import
 
@@ -67,7 +65,7 @@ def _source(admin: AdminClient, topic: Topic, catalog: Catalog) -> Finding:
     FieldMapping(topic, catalog.schema_of(topic.name))
     name = topic.source.topic
     try:
-        problem = "" if topic_shapes(admin, [name], ANSWER_SECONDS) else "it does not exist"
+        problem = "" if admin.topic_shapes([name]) else "it does not exist"
     except TransportError as e:
         problem = e.message
     notes = (f"{problem}; the copier needs it as the source of {topic.name}",) if problem else ()

@@ -44,8 +44,9 @@ from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.rebuilds import seed_name
-from fluvial.transport.admin import GroupProgress, admin_client
+from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import RightInput, Status, deployment_topic, read_deployment, store_deployment
+from fluvial.transport.groups import GroupProgress
 
 
 @dataclass(slots=True)

@@ -6,9 +6,6 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from confluent_kafka import KafkaException, TopicCollection
-from confluent_kafka.admin import AdminClient
-
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.diagnostics.metrics import MetricFamily
@@ -22,7 +19,7 @@ from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.settings import Settings
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.gaps import AcceptedGaps
 
 if TYPE_CHECKING:
@@ -128,10 +125,10 @@ def new_letter_writer(registry: Registry, topic: str) -> DatumWriter:
 async def wait_for_changed_copy(settings: Settings, catalog: Catalog) -> str:
     """Return the reason for a restart, as soon as `fluvial apply` has changed a copy. Copiers may not read its own record."""
     topics = [topic.name for topic in catalog.external_topics(settings.worker.pipelines)]
-    admin = admin_client(settings.kafka, {"log_level": 2})
+    admin = KafkaAdmin.connect(settings.kafka, REVISION_SECONDS)
     revisions: dict[str, int] = {}
     while True:
-        with suppress(FluvialError, KafkaException):  # the copiers report it
+        with suppress(FluvialError):  # the copiers report it
             for topic in topics:
                 revision = await _read_revision(settings, admin, topic)
                 if revisions.setdefault(topic, revision) != revision:
@@ -139,11 +136,8 @@ async def wait_for_changed_copy(settings: Settings, catalog: Catalog) -> str:
         await asyncio.sleep(REVISION_SECONDS)
 
 
-async def _read_revision(settings: Settings, admin: AdminClient, topic: str) -> int:
-    # A reader would create a missing topic. Not in a thread, which would delay a stop.
-    name = position_topic(topic)
-    description = admin.describe_topics(TopicCollection([name]), request_timeout=REVISION_SECONDS)[name]
-    await asyncio.shield(asyncio.wrap_future(description))
+async def _read_revision(settings: Settings, admin: KafkaAdmin, topic: str) -> int:
+    await admin.require_topic(position_topic(topic))
     position = await read_position(settings.kafka, topic)
     return position.history.revision if position else 0
 

@@ -1,15 +1,15 @@
 """``fluvial alerts notify`` as a process."""
 
-from aiokafka import ConsumerRecord
-
-from fluvial.alerts.delivery import DEAD_LETTERS, AlertDelivery, Notifier, Webhook, alert_dead_letter
+from fluvial.alerts.delivery import DEAD_LETTERS, AlertDelivery, Webhook, alert_dead_letter
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
+from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.errors import SchemaError, SettingsError
 from fluvial.monitoring.health import monitored
 from fluvial.plan.graph import DEAD_LETTER
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.settings import Settings
+from fluvial.transport.alert_consumer import AlertConsumer, AlertRecord
 from fluvial.transport.publisher import ProducerRecord, Publisher
 
 
@@ -32,12 +32,12 @@ async def run_notifier(settings: Settings) -> None:
     webhook = Webhook(settings.alerts)
     async with Publisher(settings.kafka) as publisher:
 
-        async def write_dead_letter(r: ConsumerRecord, stage: str, reason: str) -> None:
+        async def write_dead_letter(r: AlertRecord, stage: str, reason: str) -> None:
             letter = ProducerRecord(r.key, writer.write(alert_dead_letter(r, stage, reason)))
             await (await publisher.publish_records(topic, [letter]))
 
         deliverer = AlertDelivery(webhook, settings.alerts, write_dead_letter)
-        notifier = Notifier(settings.kafka, settings.alerts, deliverer)
+        notifier = AlertConsumer(settings.kafka, settings.alerts.group, settings.kafka.topic(ALERTS_TOPIC), deliverer)
         try:
             with stop_on_signal() as stop:
                 async with monitored(settings.watch, "webhook", deliverer.not_ready_reason, deliverer.collect):

@@ -31,7 +31,7 @@ from fluvial.provision.topics import delete_topics
 from fluvial.run.external import new_letter_writer
 from fluvial.run.waiting import POLL_SECONDS, STOP_SECONDS
 from fluvial.settings import Settings
-from fluvial.transport.admin import ANSWER_SECONDS, admin_client, group_members, topic_shapes
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.reading import LogReader
 from fluvial.transport.transactions import TransactionalPublisher
 
@@ -68,7 +68,7 @@ class Recopying:
         self._source = topic.source.topic
         self._planned = planned
         self._report = report
-        self._admin = admin_client(settings.kafka, {"log_level": 4})
+        self._admin = KafkaAdmin.connect(settings.kafka)
         self._first_offsets = dict(enumerate(planned.source.first_offsets))
         self._offsets = self._first_offsets
 
@@ -87,7 +87,7 @@ class Recopying:
 
         asyncio.run(_update_position(self._settings, self._topic.name, begin))
         deadline = time.monotonic() + STOP_SECONDS
-        while hosts := group_members(self._admin, copier_id(self._settings.kafka, self._topic.name)).values():
+        while hosts := self._admin.describe_group(copier_id(self._settings.kafka, self._topic.name)).members.values():
             if time.monotonic() > deadline:
                 raise UnfinishedError(
                     f"copiers of {self._topic.name} do not notice the change: on {', '.join(sorted(hosts))}",
@@ -103,7 +103,7 @@ class Recopying:
         name = self._topic.name
         with Registry(self._settings.registry) as registry:
             replace_schema(registry, f"{name}-value", self._catalog.schema_of(name))
-        delete_topics(self._admin, [name, name + DEAD_LETTER_SUFFIX, letter_topic(name)])
+        delete_topics(self._admin.client, [name, name + DEAD_LETTER_SUFFIX, letter_topic(name)])
 
     def fill(self) -> None:
         """Copy the current records of the source into the topics, which must have been created again."""
@@ -117,7 +117,7 @@ class Recopying:
         """Let copiers with the current declaration continue the new copy."""
         name = self._topic.name
         declared = CopyDeclaration.of(self._topic, self._catalog.schema_of(name))
-        topic_id = topic_shapes(self._admin, [name], ANSWER_SECONDS)[name].id
+        topic_id = self._admin.topic_shapes([name])[name].id
 
         def finish(former: Position) -> Position:
             if not former.history.is_being_replaced:
@@ -156,7 +156,7 @@ class Recopying:
                     await publisher.commit()
                     self._offsets = dict(portion.offsets)
                     failpoints.hit("apply.amid-new-copy")
-        shapes = await asyncio.to_thread(topic_shapes, self._admin, [name], ANSWER_SECONDS)
+        shapes = await asyncio.to_thread(self._admin.topic_shapes, [name])
         await announce_copied(kafka, name, shapes[name].partitions, started_ms)
 
 

@@ -72,7 +72,8 @@ class ServerLog:
         """Return the greatest offset before which all records are known to be older than a timestamp."""
         async with self._borrow_source(topic) as source:
             extent = await source.extent(timestamp_ms)
-        (first, end), since = extent.bounds[partition], extent.since[partition]
+        first, end = extent.bounds[partition]
+        since = extent.since[partition]
         if (offset := end if since is None else since[0]) > first:
             return offset
         archived = await asyncio.to_thread(self._archived, topic, partition)
@@ -125,7 +126,8 @@ class ServerLog:
         """Return the records to ignore. Reading them takes longer than most repairs, and most topics have none."""
         if time.monotonic() > self._erased_expire_at:
             self._topics_with_erasures = {topic for topic, _ in read_erased(self._settings.kafka)}
-            self._erased, self._erased_expire_at = {}, time.monotonic() + ERASED_SECONDS
+            self._erased = {}
+            self._erased_expire_at = time.monotonic() + ERASED_SECONDS
         if pipeline.source in self._topics_with_erasures and pipeline.name not in self._erased:
             self._erased[pipeline.name] = erased_for(self._settings, self._catalog, pipeline)
         return self._erased.get(pipeline.name, NOTHING_ERASED)
@@ -140,7 +142,8 @@ class ServerLog:
 
 
 def _start_range(replay: ReplayRecord) -> StartRange:
-    begin, end = ms_from_datetime(replay.range_begin), ms_from_datetime(replay.range_end)
+    begin = ms_from_datetime(replay.range_begin)
+    end = ms_from_datetime(replay.range_end)
     return StartRange(begin, end, replay.generation, is_kept=replay.across_partitions)
 
 

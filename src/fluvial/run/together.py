@@ -24,8 +24,8 @@ from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.worker import Worker
-from fluvial.transport.admin import GroupPosition, GroupProgress
 from fluvial.transport.gaps import AcceptedGaps
+from fluvial.transport.groups import GroupPosition, GroupProgress
 from fluvial.transport.publisher import Publisher
 
 log = logging.getLogger(__name__)

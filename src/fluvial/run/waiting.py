@@ -14,7 +14,8 @@ from fluvial.run.lifecycle import run_apps
 from fluvial.run.sink import build_sink
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.transport.admin import GroupProgress, admin_client, group_members
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.groups import GroupProgress, Patience
 
 POLL_SECONDS = 0.5
 # How long services may take to stop, and then to be back in their groups.
@@ -51,9 +52,9 @@ class Services:
         self._settings = settings
         self._catalog = catalog
         self._report = report
-        self._admin = admin_client(settings.kafka, {"log_level": 4})
+        self._admin = KafkaAdmin.connect(settings.kafka)
         self._had_workers = self._has_workers()
-        self._had_sinks = bool(group_members(self._admin, settings.sink.group))
+        self._had_sinks = bool(self._admin.describe_group(settings.sink.group).members)
         # Checkpoints from before this run may be those of outdated workers whose successors have not written any yet.
         self._outdated_patience_seconds = START_SECONDS + settings.worker.checkpoint_seconds
 
@@ -62,7 +63,7 @@ class Services:
         return {
             member: f"{group} on {host}"
             for group in (self._settings.worker.group, self._settings.sink.group)
-            for member, host in group_members(self._admin, group).items()
+            for member, host in self._admin.describe_group(group).members.items()
         }
 
     def wait_until_gone(self, members: Mapping[str, str]) -> None:
@@ -110,18 +111,11 @@ class Services:
 
     def wait_for_sinks(self, topics: Sequence[str]) -> None:
         """Return when the current records of some topics are in Cassandra."""
-        progress, group = GroupProgress(self._settings.kafka), self._settings.sink.group
-        ends = {(p.topic, p.partition): p.end for p in progress.positions(group, topics)}
+        progress = GroupProgress(self._settings.kafka)
 
-        async def wait(patience_seconds: float) -> bool:
-            stall = _Stall()
-            while True:
-                positions = await asyncio.to_thread(progress.positions, group, topics)
-                left = sum(max(ends[p.topic, p.partition] - max(p.committed, p.begin), 0) for p in positions)
-                if not left or stall.seconds(group, -left) >= patience_seconds:
-                    return not left
-                self._report(ProgressStep("sink", f"{left:,} records to go"))
-                await asyncio.sleep(POLL_SECONDS)
+        async def wait(stalled_seconds: float) -> bool:
+            patience = Patience(stalled_seconds=stalled_seconds)
+            return not await progress.wait_for_sink(self._settings.sink.group, topics, patience, self._report)
 
         async def run_sink() -> bool:
             with Registry(self._settings.registry) as registry:
@@ -141,7 +135,7 @@ class Services:
                 raise UnfinishedError("the sinks make no progress", hint=f"check `fluvial status`; {_AGAIN}")
 
     def _has_workers(self) -> bool:
-        return bool(group_members(self._admin, self._settings.worker.group))
+        return bool(self._admin.describe_group(self._settings.worker.group).members)
 
     def _poll(self, progress: RebuildProgress, stall: _Stall) -> Backlog | None:
         while (backlog := progress.poll()) is not None:

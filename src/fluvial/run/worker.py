@@ -1,6 +1,7 @@
 """``fluvial worker`` as a process: codecs and topics; and the app that ``faust -A fluvial.stream_apps worker`` finds."""
 
 import logging
+from dataclasses import replace
 from functools import cache, partial
 
 from fluvial.avro.decoder import Decoder
@@ -31,7 +32,7 @@ from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
-from fluvial.transport.admin import ANSWER_SECONDS, admin_client, partition_counts, topic_shapes
+from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.app import BatchApp
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import NOTHING_ERASED, read_erased
@@ -123,8 +124,9 @@ def build_worker(
 
 
 def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
-    describe = partial(topic_shapes, admin_client(settings.kafka, {"log_level": 2}), topics)
-    return TopicGuard(describe(ANSWER_SECONDS), partial(describe, DESCRIBE_SECONDS))
+    admin = KafkaAdmin.connect(settings.kafka)
+    impatient_admin = replace(admin, timeout_seconds=DESCRIBE_SECONDS)
+    return TopicGuard(admin.topic_shapes(topics), partial(impatient_admin.topic_shapes, topics))
 
 
 def _check_stores(settings: Settings, catalog: Catalog) -> None:

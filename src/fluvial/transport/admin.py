@@ -1,10 +1,4 @@
-"""Facts about topics and consumer groups: partitions, ids, committed offsets and lag.
-
-A topic's id tells it from a later one of the same name. Faust is not imported here, so that short commands start quickly.
-
-`AdminClient.list_consumer_group_offsets` reads through a null pointer when the group's coordinator answers that it has
-moved or is loading (librdkafka issue 5040, also in 2.16): a broker that moves or starts would crash every process that
-calls it. `CommittedOffsets` therefore uses a consumer that joins no group, and retries.
+"""Ask Kafka about topics, offsets and the members of groups. Faust is not imported, so that short commands start quickly.
 
 `correct_committed_offsets` corrects two behaviours of aiokafka, for one consumer:
 
@@ -16,25 +10,28 @@ calls it. `CommittedOffsets` therefore uses a consumer that joins no group, and 
 tests/contract/test_faust_internals.py verifies the private attributes that are used here.
 """
 
+import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 from aiokafka.errors import GroupCoordinatorNotAvailableError, NotCoordinatorForGroupError, for_code
 from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
-from confluent_kafka import Consumer, KafkaError, KafkaException, TopicCollection, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
+from confluent_kafka.admin import AdminClient, ClusterMetadata, ConfigResource, ListOffsetsResultInfo, OffsetSpec
 
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.offsets import offsets_at
+from fluvial.transport.offsets import Place, list_offsets
 
 ANSWER_SECONDS = 30.0
 
-METADATA_TIMEOUT_SECONDS = 30.0
+RIGHTS_HINT = "`fluvial init --rights show` lists the permissions of each service"
 
 _ADMIN_OPTIONS = {
     # Most requests go to the broker that the last metadata named as controller. If that is down, they all fail until the next
@@ -50,85 +47,164 @@ def admin_client(kafka: KafkaSettings, options: Mapping[str, Any] | None = None)
     return AdminClient({**librdkafka_config(kafka), **_ADMIN_OPTIONS, **(options or {})})
 
 
-def topic_ids(admin: AdminClient, topics: list[str]) -> dict[str, str]:
-    """Return the ids of topics; brokers before Kafka 2.8 have none. Blocking.
+class KafkaRequestError(TransportError):
+    """Kafka has refused a request, or has not answered it. ``code`` is librdkafka's."""
 
-    Raises:
-        TransportError: Kafka does not describe them.
-    """
-    if not topics:
-        return {}
-    found = admin.describe_topics(TopicCollection(topics), request_timeout=ANSWER_SECONDS)
+    def __init__(self, action: str, error: KafkaError) -> None:
+        self.code = error.code()
+        self.is_denied = self.code in (KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.GROUP_AUTHORIZATION_FAILED)
+        hint = RIGHTS_HINT if self.is_denied else "check Kafka with `fluvial status`"
+        super().__init__(f"cannot {action}: {error.str()}", hint=hint)
+
+
+@contextmanager
+def kafka_errors(action: str, *ignored_codes: int) -> Iterator[None]:
+    """Raise librdkafka's errors as `KafkaRequestError`: "cannot ``action``: reason"."""
     try:
-        ids = {topic: future.result().topic_id for topic, future in found.items()}
+        yield
     except KafkaException as e:
-        raise TransportError(
-            f"cannot describe Kafka's topics: {e.args[0].str()}", hint="check Kafka: `fluvial status`"
-        ) from None
-    return {topic: str(i) for topic, i in ids.items() if i is not None}
+        if e.args[0].code() not in ignored_codes:
+            raise KafkaRequestError(action, e.args[0]) from None
 
 
 @dataclass(frozen=True, slots=True)
 class TopicShape:
-    """A topic's id, which is empty before Kafka 2.8, and its number of partitions."""
+    """A topic's number of partitions, and the id that tells it from a later one of its name (empty before Kafka 2.8)."""
 
     id: str
     partitions: int
 
 
-def topic_shapes(admin: AdminClient, topics: Iterable[str], timeout_seconds: float) -> dict[str, TopicShape]:
-    """Return the shapes of those topics that exist. Blocking.
+@dataclass(frozen=True, slots=True)
+class GroupDescription:
+    """Kafka's name of a consumer group's state, or ``missing``; and the host of each member, by member id."""
 
-    Raises:
-        TransportError: Kafka does not answer, or denies access.
-    """
-    shapes = {}
-    for topic, answer in admin.describe_topics(TopicCollection(list(topics)), request_timeout=timeout_seconds).items():
+    state: str
+    members: Mapping[str, str]
+
+
+MISSING_GROUP = GroupDescription("missing", {})
+
+
+def partitions_of(counts: Mapping[str, int]) -> list[Place]:
+    """Return all partitions of topics with these numbers of partitions."""
+    return [(topic, partition) for topic, count in counts.items() for partition in range(count)]
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaAdmin:
+    """Requests that change nothing. They block, and raise `KafkaRequestError`. Provisioning uses ``client`` directly."""
+
+    client: AdminClient
+    brokers: str
+    timeout_seconds: float = ANSWER_SECONDS
+
+    @classmethod
+    def connect(cls, kafka: KafkaSettings, timeout_seconds: float = ANSWER_SECONDS) -> Self:
+        """Return a client that connects in the background. It logs nothing, because its failures are raised."""
+        with kafka_errors("use the [kafka] settings"):
+            return cls(admin_client(kafka, {"log_level": 0}), kafka.brokers, timeout_seconds)
+
+    def metadata(self) -> ClusterMetadata:
+        """Return the brokers, and the topics that the user may see."""
+        with kafka_errors(f"reach Kafka at {self.brokers}"):
+            return self.client.list_topics(timeout=self.timeout_seconds)
+
+    def partition_counts(self, required: Iterable[str] = ()) -> dict[str, int]:
+        """Return the number of partitions of each topic that the user may see.
+
+        Raises:
+            ProvisioningError: a ``required`` topic is not among them.
+        """
+        counts = {name: len(topic.partitions) for name, topic in self.metadata().topics.items()}
+        if missing := set(required) - counts.keys():
+            raise self.explain_missing(min(missing))
+        return counts
+
+    def explain_missing(self, topic: str) -> ProvisioningError:
+        """Return the error for a topic that is not listed: it does not exist, or the user may not see it."""
         try:
-            description = answer.result()
-            shapes[topic] = TopicShape(str(description.topic_id or ""), len(description.partitions))
-        except KafkaException as e:
-            if e.args[0].code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
-                is_denied = e.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED
-                raise TransportError(
-                    f"cannot describe topic {topic}: {e.args[0].str()}",
-                    hint=RIGHTS_HINT if is_denied else "check Kafka: `fluvial status`",
-                ) from None
-    return shapes
+            self.topic_shapes([topic])
+        except KafkaRequestError as e:
+            if e.is_denied:
+                return ProvisioningError(f"Kafka's user lacks the permission Describe for topic {topic}", hint=e.hint)
+        return ProvisioningError(f"topic {topic} does not exist", hint="run `fluvial init` to create the topics")
 
+    def topic_shapes(self, topics: Collection[str]) -> dict[str, TopicShape]:
+        """Return the shapes of those topics that exist."""
+        shapes = {}
+        for topic, answer in self._describe_topics(topics).items():
+            with kafka_errors(f"describe topic {topic}", KafkaError.UNKNOWN_TOPIC_OR_PART):
+                description = answer.result()
+                shapes[topic] = TopicShape(str(description.topic_id or ""), len(description.partitions))
+        return shapes
 
-def group_members(admin: AdminClient, group: str) -> dict[str, str]:
-    """Return the host of each member of a consumer group, by member id. Blocking.
+    def topic_ids(self, topics: Collection[str]) -> dict[str, str]:
+        """Return the ids of topics, which must exist. Brokers before Kafka 2.8 have none."""
+        with kafka_errors("describe Kafka's topics"):
+            ids = {topic: answer.result().topic_id for topic, answer in self._describe_topics(topics).items()}
+        return {topic: str(topic_id) for topic, topic_id in ids.items() if topic_id is not None}
 
-    Raises:
-        TransportError: Kafka does not answer.
-    """
-    try:
-        members = admin.describe_consumer_groups([group], request_timeout=ANSWER_SECONDS)[group].result().members
-    except KafkaException as e:
-        if e.args[0].code() == KafkaError.GROUP_ID_NOT_FOUND:
+    async def require_topic(self, topic: str) -> None:
+        """Fail if a topic does not exist. This needs no thread, which would delay the stop of a service."""
+        with kafka_errors(f"describe topic {topic}"):
+            await asyncio.shield(asyncio.wrap_future(self._describe_topics([topic])[topic]))
+
+    def topic_config(self, topic: str) -> dict[str, str]:
+        """Return the settings of a topic, such as ``retention.ms``."""
+        resource = ConfigResource(ConfigResource.Type.TOPIC, topic)
+        with kafka_errors(f"read the configuration of topic {topic}"):
+            entries = self.client.describe_configs([resource], request_timeout=self.timeout_seconds)[resource].result()
+        return {name: entry.value for name, entry in entries.items()}
+
+    def first_offsets(self, places: Iterable[Place]) -> dict[Place, int]:
+        """Return the first offset that each partition still has."""
+        answers = self._list_offsets(dict.fromkeys(places, OffsetSpec.earliest()))
+        return {place: answer.offset for place, answer in answers.items()}
+
+    def end_offsets(self, places: Iterable[Place]) -> dict[Place, int]:
+        """Return the offset after the last record of each partition, even if its transaction is still open."""
+        answers = self._list_offsets(dict.fromkeys(places, OffsetSpec.latest()))
+        return {place: answer.offset for place, answer in answers.items()}
+
+    def last_stable_offset(self, place: Place) -> int:
+        """Return the end of a partition for readers of committed records."""
+        return int(self._list_offsets({place: OffsetSpec.latest()}, IsolationLevel.READ_COMMITTED)[place].offset)
+
+    def newest_timestamps(self, places: Iterable[Place]) -> dict[Place, int]:
+        """Return the greatest timestamp of each partition in epoch ms; −1 if it is empty. This needs Kafka 3.0."""
+        answers = self._list_offsets(dict.fromkeys(places, OffsetSpec.max_timestamp()))
+        return {place: answer.timestamp for place, answer in answers.items()}
+
+    def first_since(self, timestamps_ms: Mapping[Place, int]) -> dict[Place, tuple[int, int]]:
+        """Return offset and timestamp of the first record at or after a time, for each partition that has one."""
+        answers = self._list_offsets({place: OffsetSpec.for_timestamp(ms) for place, ms in timestamps_ms.items()})
+        return {place: (answer.offset, answer.timestamp) for place, answer in answers.items() if answer.offset >= 0}
+
+    def group_states(self) -> dict[str, str]:
+        """Return the state of each consumer group that the user may see."""
+        with kafka_errors("list the consumer groups"):
+            groups = self.client.list_consumer_groups(request_timeout=self.timeout_seconds).result().valid
+        return {group.group_id: group.state.name.lower() for group in groups}
+
+    def describe_group(self, group: str) -> GroupDescription:
+        """Return the state and the members of a consumer group."""
+        with kafka_errors(f"read the members of group {group}", KafkaError.GROUP_ID_NOT_FOUND):
+            answer = self.client.describe_consumer_groups([group], request_timeout=self.timeout_seconds)[group].result()
+            if (state := answer.state.name.lower()) != "dead":
+                return GroupDescription(state, {member.member_id: member.host.lstrip("/") for member in answer.members})
+        return MISSING_GROUP
+
+    def _describe_topics(self, topics: Collection[str]) -> Mapping[str, Future[Any]]:
+        if not topics:
             return {}
-        raise TransportError(
-            f"cannot read the members of group {group}: {e.args[0].str()}", hint="check Kafka with `fluvial status`"
-        ) from None
-    return {member.member_id: member.host.lstrip("/") for member in members}
+        return self.client.describe_topics(TopicCollection(sorted(topics)), request_timeout=self.timeout_seconds)
 
-
-RIGHTS_HINT = "`fluvial init --rights show` lists the permissions of each service"
-
-
-def missing_topic(admin: AdminClient, name: str) -> ProvisioningError:
-    """Return the error for a topic that is not in the list: it does not exist, or the user may not see it. Blocking."""
-    try:
-        # Unlike a request for the topic's metadata, this never creates it.
-        admin.describe_topics(TopicCollection([name]), request_timeout=ANSWER_SECONDS)[name].result()
-    except KafkaException as e:
-        if e.args[0].code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
-            return ProvisioningError(
-                f"Kafka's user lacks the permission Describe for topic {name}",
-                hint=RIGHTS_HINT,
-            )
-    return ProvisioningError(f"topic {name} does not exist", hint="run `fluvial init` to create the topics")
+    def _list_offsets(
+        self, specs: Mapping[Place, OffsetSpec], isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED
+    ) -> dict[Place, ListOffsetsResultInfo]:
+        with kafka_errors(f"read offsets from Kafka at {self.brokers}"):
+            return list_offsets(self.client, specs, self.timeout_seconds, isolation)
 
 
 def verify_topics(config: Mapping[str, Any], expected: Mapping[str, int | None]) -> dict[str, str]:
@@ -138,146 +214,53 @@ def verify_topics(config: Mapping[str, Any], expected: Mapping[str, int | None])
         ProvisioningError: a topic does not exist, or has another count.
         TransportError: Kafka is unavailable.
     """
-    admin = AdminClient(dict(config))
-    try:
-        topics = admin.list_topics(timeout=30).topics
-    except KafkaException as e:
-        raise TransportError(
-            f"no answer from Kafka at {config['bootstrap.servers']}: {e.args[0].str()}",
-            hint="`fluvial status` shows whether the brokers run",
-        ) from None
+    admin = KafkaAdmin(AdminClient(dict(config)), config["bootstrap.servers"])
+    counts = admin.partition_counts(required=expected)
     for name, partitions in sorted(expected.items()):
-        if name not in topics:
-            raise missing_topic(admin, name)
-        found = len(topics[name].partitions)
-        if partitions is not None and found != partitions:
+        if partitions is not None and counts[name] != partitions:
             raise ProvisioningError(
-                f"topic {name} has {found} partitions, not {partitions}",
+                f"topic {name} has {counts[name]} partitions, not {partitions}",
                 hint="set kafka.partitions or topic_partitions to the existing number; "
                 "if partitions were added, then run `fluvial plan` and `fluvial apply`",
             )
-    return topic_ids(admin, list(expected))
+    return admin.topic_ids(expected)
 
 
 def partition_counts(kafka: KafkaSettings, topics: set[str]) -> dict[str, int]:
-    """Return the number of partitions of each topic.
+    """Return the number of partitions of topics that must exist; see `KafkaAdmin.partition_counts`."""
+    counts = KafkaAdmin.connect(kafka).partition_counts(required=topics)
+    return {topic: counts[topic] for topic in topics}
+
+
+def existing_topics(kafka: KafkaSettings) -> frozenset[str]:
+    """Return the topics that exist and that the user may see; see `KafkaAdmin`."""
+    return frozenset(KafkaAdmin.connect(kafka).metadata().topics)
+
+
+def probe_kafka(kafka: KafkaSettings, timeout_seconds: float, step_seconds: float) -> dict[str, str] | None:
+    """Request metadata, with TLS and login. Return None if a broker answers, or else librdkafka's errors by name.
 
     Raises:
-        ProvisioningError: Kafka cannot be reached, or a topic does not exist.
+        FluvialError: the settings are unusable, or there is no OAuth token.
     """
-    try:
-        admin = admin_client(kafka)
-        known = admin.list_topics(timeout=METADATA_TIMEOUT_SECONDS).topics
-    except KafkaException as e:
-        message = f"cannot reach Kafka at {kafka.brokers}: {e}"
-        raise ProvisioningError(message, hint="check it with `fluvial status`") from None
-    missing = sorted(t for t in topics if t not in known)
-    if missing:
-        raise missing_topic(admin, missing[0])
-    return {t: len(known[t].partitions) for t in topics}
+    errors: list[KafkaError] = []
+    with kafka_errors("create a client"):
+        client = admin_client(kafka, {"log_level": 0, "error_cb": errors.append})
+    deadline = time.monotonic() + timeout_seconds
+    while True:
+        # A host name may have several addresses, so the first error is not conclusive.
+        have_all_failed = any(error.code() == KafkaError._ALL_BROKERS_DOWN for error in errors)
+        earlier_errors = len(errors)
+        with suppress(KafkaException):
+            client.list_topics(timeout=step_seconds)
+            return None
+        client.poll(0)
+        if (have_all_failed and len(errors) > earlier_errors) or time.monotonic() > deadline:
+            return {error.name(): error.str() for error in errors}
 
-
-TIMEOUT_SECONDS = 30.0
-RETRY_SECONDS = 0.2
-_TRANSIENT = (
-    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
-    KafkaError.COORDINATOR_NOT_AVAILABLE,
-    KafkaError.NOT_COORDINATOR,
-    KafkaError.LEADER_NOT_AVAILABLE,
-    KafkaError._TRANSPORT,
-    KafkaError._TIMED_OUT,
-)
 
 # A hundred years.
 RETENTION_MS = 100 * 365 * 86_400_000
-
-
-@dataclass(frozen=True, slots=True)
-class GroupPosition:
-    """A group's progress in a partition: ``committed`` is the next offset to process (−1: none yet)."""
-
-    topic: str
-    partition: int
-    committed: int
-    begin: int
-    end: int
-
-    @property
-    def lag(self) -> int:
-        """The number of uncommitted records; all records of the log if nothing is committed yet."""
-        return max(self.end - max(self.committed, self.begin), 0)
-
-
-class GroupProgress:
-    """Reads the progress of consumer groups from Kafka. Blocking: call it in a thread."""
-
-    def __init__(self, kafka: KafkaSettings) -> None:
-        self._admin = admin_client(kafka)
-        self._kafka = kafka
-        self._brokers = kafka.brokers
-        self._committed: dict[str, CommittedOffsets] = {}
-
-    def positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
-        """Return the group's position in every partition of the topics. Missing topics are omitted.
-
-        Raises:
-            TransportError: Kafka does not answer.
-        """
-        deadline = time.monotonic() + TIMEOUT_SECONDS
-        while True:
-            try:
-                return self._positions(group, topics)
-            except KafkaException as e:
-                # A coordinator that has just started responds that it is loading.
-                error = e.args[0]
-                if error.code() not in _TRANSIENT or time.monotonic() > deadline:
-                    raise TransportError(
-                        f"Kafka at {self._brokers} does not answer: {error.str()}",
-                        hint="check it with `fluvial status`",
-                    ) from None
-                time.sleep(RETRY_SECONDS)
-
-    def _positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
-        known = self._admin.list_topics(timeout=TIMEOUT_SECONDS).topics
-        places = [(t, p) for t in sorted(topics) if t in known for p in sorted(known[t].partitions)]
-        if not places:
-            return []
-        first = offsets_at(self._admin, places, OffsetSpec.earliest(), TIMEOUT_SECONDS)
-        last = offsets_at(self._admin, places, OffsetSpec.latest(), TIMEOUT_SECONDS)
-        if group not in self._committed:
-            self._committed[group] = CommittedOffsets(self._kafka, group)
-        committed = self._committed[group].read(places, TIMEOUT_SECONDS)
-        return [GroupPosition(*at, committed.get(at, -1), first[at], last[at]) for at in places]
-
-    def lag(self, group: str, topics: Iterable[str]) -> int:
-        """Return the number of records in the topics that the group has not committed."""
-        return sum(p.lag for p in self.positions(group, topics))
-
-
-class CommittedOffsets:
-    """The committed offsets of one group. Blocking. It never joins the group."""
-
-    def __init__(self, kafka: KafkaSettings, group: str) -> None:
-        self._consumer = Consumer(
-            librdkafka_config(kafka) | {"group.id": group, "enable.auto.commit": False, "log_level": 2}
-        )
-
-    def read(self, places: Iterable[tuple[str, int]], timeout_seconds: float) -> dict[tuple[str, int], int]:
-        """Return the committed offset of each (topic, partition) that has one.
-
-        Raises:
-            KafkaException: no response in time, or the group or a topic is not readable.
-        """
-        partitions = [TopicPartition(*at) for at in places]
-        answer = self._consumer.committed(partitions, timeout_seconds) if partitions else []
-        for x in answer:
-            if x.error is not None and x.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:  # deleted meanwhile
-                raise KafkaException(x.error)
-        return {(x.topic, x.partition): x.offset for x in answer if x.offset >= 0}
-
-    def close(self) -> None:
-        """Close the connections."""
-        self._consumer.close()
 
 
 def correct_committed_offsets(coordinator: Any) -> None:

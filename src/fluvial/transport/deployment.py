@@ -7,13 +7,13 @@ the generation of the settings.
 import json
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from typing import Any, Literal
 
 from fluvial.columnar.records import I64, Mask
 from fluvial.errors import TransportError
 from fluvial.settings import Settings
-from fluvial.transport.erased import existing_topics
-from fluvial.transport.messages import read_to_end, write_records
+from fluvial.transport.control import ControlTopic
 
 FORMAT = 1
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
@@ -145,9 +145,7 @@ def read_deployment(settings: Settings) -> DeploymentRecord:
     Raises:
         TransportError: Kafka does not answer, or a newer version has written the record.
     """
-    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
-    messages = list(read_to_end(settings.kafka, topic, 1)) if topic in existing_topics(settings.kafka) else []
-    return unpack_deployment(messages[-1].value() if messages else None, settings.worker.generation)
+    return _control_topic(settings).read_newest(_KEY) or DeploymentRecord(settings.worker.generation)
 
 
 def store_deployment(settings: Settings, deployment: DeploymentRecord) -> None:
@@ -156,8 +154,13 @@ def store_deployment(settings: Settings, deployment: DeploymentRecord) -> None:
     Raises:
         TransportError: Kafka does not accept it.
     """
-    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
-    write_records(settings.kafka, topic, {_KEY: pack_deployment(deployment)})
+    _control_topic(settings).write({_KEY: deployment})
+
+
+def _control_topic(settings: Settings) -> ControlTopic[DeploymentRecord]:
+    name = settings.kafka.topic(deployment_topic(settings.worker.group))
+    unpack = partial(unpack_deployment, worker_generation=settings.worker.generation)
+    return ControlTopic(settings.kafka, name, pack_deployment, unpack)
 
 
 def pack_deployment(deployment: DeploymentRecord) -> bytes:
@@ -167,14 +170,12 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
-def unpack_deployment(value: bytes | None, worker_generation: int) -> DeploymentRecord:
+def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
     """Return what `pack_deployment` has written, for a process with this setting.
 
     Raises:
         TransportError: it has another format.
     """
-    if value is None:
-        return DeploymentRecord(worker_generation)
     stored = json.loads(value)
     if stored["format"] != FORMAT:
         raise TransportError(

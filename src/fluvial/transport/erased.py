@@ -15,15 +15,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import OffsetSpec
 
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
-from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client, topic_ids, topic_shapes
-from fluvial.transport.messages import SILENCE_SECONDS, read_to_end, write_records
-from fluvial.transport.offsets import offsets_at
+from fluvial.transport.admin import KafkaAdmin, partitions_of
+from fluvial.transport.control import ControlTopic
 from fluvial.transport.reading import PartitionId
 
 ERASED_TOPIC = "fluvial.erased-records"
@@ -75,13 +71,9 @@ def id_texts(column: Column, rows: I64) -> list[bytes]:
     return [text or b"" for text in column.take(rows).tolist()] if isinstance(column, Spans) else []
 
 
-def existing_topics(kafka: KafkaSettings) -> frozenset[str]:
-    """Return the topics that exist and that the user may see. Blocking.
-
-    Raises:
-        TransportError: Kafka does not answer.
-    """
-    return frozenset(_topic_metadata(kafka, admin_client(kafka, {"log_level": 4})))
+def erased_list(kafka: KafkaSettings) -> ControlTopic[dict[str, Any]]:
+    """Return the topic with the entries of the list."""
+    return ControlTopic(kafka, kafka.topic(ERASED_TOPIC), lambda entry: json.dumps(entry).encode(), json.loads)
 
 
 def read_erased(
@@ -123,7 +115,7 @@ class ErasedRowFilter:
     def __init__(self, kafka: KafkaSettings, topic: str) -> None:
         self._kafka = kafka
         self._topic = topic
-        self._admin = admin_client(kafka, {"log_level": 2})
+        self._admin = KafkaAdmin.connect(kafka)
         self._list_ends: Mapping[PartitionId, int] = {}
         self._offsets = NOTHING_ERASED
         self._windows: Sequence[ErasedWindows] = ()
@@ -136,14 +128,9 @@ class ErasedRowFilter:
         """
         places = list(self._list_ends)
         if not places:
-            shapes = topic_shapes(self._admin, [self._kafka.topic(ERASED_TOPIC)], SILENCE_SECONDS)
-            places = [(topic, partition) for topic, shape in shapes.items() for partition in range(shape.partitions)]
-        try:
-            ends = offsets_at(self._admin, places, OffsetSpec.latest(), SILENCE_SECONDS)
-        except KafkaException as e:
-            raise TransportError(
-                f"cannot read the list of erased records: {e.args[0].str()}", hint="check Kafka with `fluvial status`"
-            ) from None
+            shapes = self._admin.topic_shapes([self._kafka.topic(ERASED_TOPIC)])
+            places = partitions_of({topic: shape.partitions for topic, shape in shapes.items()})
+        ends = self._admin.end_offsets(places)
         if ends != self._list_ends and any(ends.values()):
             self._offsets, windows = read_erased_rows(self._kafka, [self._topic])
             self._windows = windows.get(self._topic, ())
@@ -184,34 +171,26 @@ def _entry(topic: str, partition: int, generation: int, offsets: I64) -> dict[st
 
 
 def _write_entries(kafka: KafkaSettings, entries: Mapping[str, Mapping[str, Any]]) -> None:
-    ids = topic_ids(admin_client(kafka), sorted({entry["topic"] for entry in entries.values()}))
-    values = {
-        key: json.dumps({**entry, "topic_id": ids.get(entry["topic"], "")}).encode() for key, entry in entries.items()
-    }
-    write_records(kafka, kafka.topic(ERASED_TOPIC), values)
+    ids = KafkaAdmin.connect(kafka).topic_ids({entry["topic"] for entry in entries.values()})
+    erased_list(kafka).write(
+        {key: {**entry, "topic_id": ids.get(entry["topic"], "")} for key, entry in entries.items()}
+    )
 
 
 def _read_entries(kafka: KafkaSettings, topics: Iterable[str] | None) -> list[dict[str, Any]]:
-    admin, list_topic = admin_client(kafka, {"log_level": 4}), kafka.topic(ERASED_TOPIC)
-    existing = _topic_metadata(kafka, admin)
-    if list_topic not in existing:
+    entries = [entry for _, entry in erased_list(kafka).read_all()]
+    selected = {entry["topic"] for entry in entries}
+    if topics is not None:
+        selected &= set(topics)
+    if not selected:
         return []
-    selected = existing.keys() if topics is None else existing.keys() & set(topics)
-    entries = [json.loads(m.value()) for m in read_to_end(kafka, list_topic, len(existing[list_topic].partitions))]
-    entries = [entry for entry in entries if entry["topic"] in selected]
+    admin = KafkaAdmin.connect(kafka)
+    selected &= admin.partition_counts().keys()
     # A topic that was deleted and created again has other records at these offsets.
-    ids = topic_ids(admin, sorted({entry["topic"] for entry in entries}))
-    return [entry for entry in entries if entry["topic_id"] == ids.get(entry["topic"], "")]
-
-
-def _topic_metadata(kafka: KafkaSettings, admin: Any) -> Mapping[str, Any]:
-    try:
-        topics: Mapping[str, Any] = admin.list_topics(timeout=SILENCE_SECONDS).topics
-    except KafkaException as e:
-        raise TransportError(
-            f"cannot reach Kafka at {kafka.brokers}: {e.args[0].str()}", hint="check it with `fluvial status`"
-        ) from None
-    return topics
+    ids = admin.topic_ids(selected)
+    return [
+        entry for entry in entries if entry["topic"] in selected and entry["topic_id"] == ids.get(entry["topic"], "")
+    ]
 
 
 def _offsets_of(entries: Iterable[Mapping[str, Any]]) -> ErasedOffsets:

@@ -1,63 +1,19 @@
-"""Read and write small topics message by message, and convert single records to columns."""
+"""Single records: write a few of them, and convert them to columns."""
 
-import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
-from typing import Any, NamedTuple, cast
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import numpy as np
-from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
+from confluent_kafka import Producer
 
 from fluvial.columnar.records import RecordColumns, Spans
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.connection import librdkafka_config, librdkafka_producer_config
+from fluvial.transport.connection import librdkafka_producer_config
 
 SILENCE_SECONDS = 30.0
-RANGE_SECONDS, RANGE_FETCH_BYTES = 10.0, 64 << 10
-# Left to itself, librdkafka looks up the leaders of a newly assigned topic after up to this time.
-LEADER_LOOKUP_SECONDS = 1.0
 
 Offsets = dict[tuple[str, int], int]
-
-
-def read_to_end(
-    kafka: KafkaSettings, topic: str, partitions: int, until: Offsets | None = None, seen: Offsets | None = None
-) -> Iterator[Message]:
-    """Yield the committed records of a topic up to its current end. Blocking; it does not join a group.
-
-    ``seen`` receives the end of each partition. Given as ``until`` later, it limits reading to the same records.
-
-    Raises:
-        TransportError: Kafka is unavailable or denies access.
-    """
-    consumer = Consumer(_reader_config(kafka))
-    try:
-        consumer.assign([TopicPartition(topic, p, 0) for p in range(partitions)])
-        unfinished = set(range(partitions))
-        last_message = time.monotonic()
-        while unfinished:
-            messages = consumer.consume(1000, timeout=0.05)
-            last_message = time.monotonic() if messages else last_message
-            if time.monotonic() - last_message > SILENCE_SECONDS:
-                message = f"cannot read {topic}: no answer for {SILENCE_SECONDS:.0f} s"
-                raise TransportError(message, hint="check Kafka: `fluvial status`")
-            for m in messages:
-                error = m.error()
-                at = (topic, m.partition() or 0)
-                if error is None:
-                    if until is None or (m.offset() or 0) < until.get(at, 0):
-                        yield m
-                    else:
-                        unfinished.discard(at[1])
-                elif error.code() == KafkaError._PARTITION_EOF:
-                    unfinished.discard(at[1])
-                    if seen is not None:
-                        seen[at] = m.offset() or 0
-                elif error.fatal() or not error.retriable():
-                    raise TransportError(f"cannot read {topic}: {error.str()}", hint="check Kafka: `fluvial status`")
-    finally:
-        consumer.close()
 
 
 def write_records(kafka: KafkaSettings, topic: str, values: Mapping[str, bytes | None], partition: int = -1) -> None:
@@ -113,55 +69,6 @@ def columns_of(topic: str, partition: int, records: Iterable[PlainRecord], next_
     )
     keys, values = Spans(data, key, key_length), Spans(data, value, value_length)
     return RecordColumns(topic, partition, offset, timestamp, keys, values, headers, next_offset)
-
-
-class RecordReader:
-    """Reads a few records at any offsets. Blocking; it does not join a group."""
-
-    def __init__(self, kafka: KafkaSettings) -> None:
-        limits = {"queued.min.messages": 1, "max.partition.fetch.bytes": RANGE_FETCH_BYTES, "log_level": 2}
-        self._consumer = Consumer(_reader_config(kafka) | limits | {"fetch.queue.backoff.ms": 10})
-
-    def read(self, topic: str, partition: int, begin: int, end: int) -> RecordColumns:
-        """Return those records from ``begin`` to before ``end`` that the partition has.
-
-        Raises:
-            TransportError: Kafka is unavailable or denies access.
-        """
-        records: list[PlainRecord] = []
-        with suppress(KafkaException):  # it only saves time
-            self._consumer.list_topics(topic, timeout=LEADER_LOOKUP_SECONDS)
-        self._consumer.assign([TopicPartition(topic, partition, begin)])
-        try:
-            while not records or records[-1].offset + 1 < end:
-                message = self._consumer.poll(RANGE_SECONDS)
-                if message is None or (error := message.error()) is not None:
-                    if message is not None and error is not None and error.code() == KafkaError._PARTITION_EOF:
-                        break
-                    reason = "no answer" if message is None else message.error()
-                    raise TransportError(f"cannot read {topic}: {reason}", hint="check Kafka: `fluvial status`")
-                offset, headers = message.offset() or 0, cast("list[tuple[str, bytes | None]]", message.headers() or [])
-                records.append(PlainRecord(offset, message.timestamp()[1], message.key(), message.value(), headers))
-        finally:
-            self._consumer.unassign()
-        return columns_of(topic, partition, [record for record in records if begin <= record.offset < end], end)
-
-    def close(self) -> None:
-        """Close the connections."""
-        self._consumer.close()
-
-
-def _reader_config(kafka: KafkaSettings) -> dict[str, Any]:
-    # The end of a partition is a separate event, because transaction markers use offsets without a record.
-    return librdkafka_config(kafka) | {
-        "group.id": kafka.id("fluvial-reader"),
-        "enable.auto.commit": False,
-        "auto.offset.reset": "earliest",
-        "enable.partition.eof": True,
-        "isolation.level": "read_committed",
-        # The broker reports the end by an empty response, after waiting for this time.
-        "fetch.wait.max.ms": 20,
-    }
 
 
 def _varint(n: int) -> bytes:

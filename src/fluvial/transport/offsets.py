@@ -7,7 +7,7 @@ any error.
 
 import contextlib
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 
 from confluent_kafka import OFFSET_INVALID, IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ListOffsetsResultInfo, OffsetSpec
@@ -58,14 +58,6 @@ def list_offsets(
                 raise
             time.sleep(RETRY_SECONDS)
             attempt_seconds *= 2
-
-
-def offsets_at(
-    admin: AdminClient, places: Iterable[Place], spec: OffsetSpec, timeout_seconds: float
-) -> dict[Place, int]:
-    """Like `list_offsets`, with one ``spec`` for all partitions, and without timestamps."""
-    answers = list_offsets(admin, dict.fromkeys(places, spec), timeout_seconds)
-    return {place: answer.offset for place, answer in answers.items()}
 
 
 def _ask_leaders(

@@ -10,12 +10,13 @@ async with LogReader(settings.kafka, {"iot.readings"}) as reader:
 """
 
 import asyncio
-from collections.abc import Coroutine, Iterable, Mapping
+import time
+from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
 from types import TracebackType
 from typing import Any, Self
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
-from aiokafka.errors import KafkaError, OffsetOutOfRangeError
+from aiokafka.errors import KafkaError, OffsetOutOfRangeError, TopicAuthorizationFailedError
 
 from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
@@ -26,6 +27,8 @@ PartitionId = tuple[str, int]
 
 # How long connecting or disconnecting may continue after a cancellation.
 GRACE_SECONDS = 1.0
+POLL_SECONDS = 0.5
+SILENCE_SECONDS = 60.0
 
 
 class OffsetGoneError(TransportError):
@@ -132,6 +135,37 @@ class LogReader:
     def _open(self) -> AIOKafkaConsumer:
         assert self._consumer is not None, "used outside its `async with`"
         return self._consumer
+
+
+async def read_batches(
+    reader: LogReader, topic: str, ranges: Mapping[int, tuple[int, int]]
+) -> AsyncIterator[FetchedBatch]:
+    """Yield the batches of each partition from a first offset to an end, in order. The last one may extend beyond the end.
+
+    Raises:
+        TransportError: Kafka does not answer, or retention has deleted records.
+    """
+    ends = {partition: end for partition, (begin, end) in ranges.items() if begin < end}
+    reader.start({(topic, partition): ranges[partition][0] for partition in ends})
+    advanced_at = time.monotonic()
+    while ends:
+        for batch in await reader.fetch(POLL_SECONDS):
+            if batch.partition not in ends:
+                continue  # fetched before its partition was finished
+            if batch.next_offset >= ends[batch.partition]:
+                del ends[batch.partition]
+                reader.stop((topic, batch.partition))
+            yield batch
+            advanced_at = time.monotonic()
+        if time.monotonic() - advanced_at > SILENCE_SECONDS:
+            raise TransportError(
+                f"no records of {topic} received for {SILENCE_SECONDS:.0f} s", hint="check Kafka with `fluvial status`"
+            )
+
+
+def is_topic_denied(error: Exception) -> bool:
+    """Return whether a `LogReader` has failed because the user may not read a topic."""
+    return isinstance(error.__cause__, TopicAuthorizationFailedError)
 
 
 async def _finish(step: Coroutine[Any, Any, None]) -> None:

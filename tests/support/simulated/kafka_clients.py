@@ -7,7 +7,7 @@ from concurrent.futures import Future
 from functools import partial
 from types import SimpleNamespace
 
-from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException, TopicPartition
+from confluent_kafka import OFFSET_INVALID, ConsumerGroupState, KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 from faust.types import TP
 
@@ -86,7 +86,10 @@ class SimulatedAdmin:
     def describe_consumer_groups(self, groups, **options):
         def describe(group):
             members = self._brokers.group(group).members
-            return SimpleNamespace(members=[SimpleNamespace(member_id=name, host=name) for name in members])
+            return SimpleNamespace(
+                state=ConsumerGroupState.STABLE,
+                members=[SimpleNamespace(member_id=name, host=name) for name in members],
+            )
 
         return self._answer_each(groups, describe)
 
@@ -136,16 +139,13 @@ class SimulatedConsumer:
         messages = []
         for place in places:
             log = self._brokers.log(place.topic, place.partition)
-            messages += [_Message(place.partition, record) for record in log.records if record.offset >= place.offset]
+            messages += [_Message(place, record) for record in log.records if record.offset >= place.offset]
             end = PlainRecord(log.end, 0, None, None)
-            messages.append(_Message(place.partition, end, KafkaError(KafkaError._PARTITION_EOF)))
+            messages.append(_Message(place, end, KafkaError(KafkaError._PARTITION_EOF)))
         self._messages = iter(messages)
 
     def consume(self, count, timeout):
         return list(itertools.islice(self._messages, count))
-
-    def poll(self, timeout):
-        return next(self._messages, None)
 
     def committed(self, places, timeout):
         self._brokers.wait_for_answer()
@@ -160,16 +160,19 @@ class SimulatedConsumer:
 
 
 class _Message:
-    def __init__(self, partition: int, record: PlainRecord, error: KafkaError | None = None) -> None:
-        self._partition = partition
+    def __init__(self, place: TopicPartition, record: PlainRecord, error: KafkaError | None = None) -> None:
+        self._place = place
         self._record = record
         self._error = error
 
     def error(self):
         return self._error
 
+    def topic(self):
+        return self._place.topic
+
     def partition(self):
-        return self._partition
+        return self._place.partition
 
     def offset(self):
         return self._record.offset

@@ -18,7 +18,7 @@ from fluvial.cluster import LocalCluster
 from fluvial.declare.pipelines import Pipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress
 from fluvial.verify.oracle.comparison import TableReader
 from support.all_tables import (
     BACKDATED_BUILDINGS,

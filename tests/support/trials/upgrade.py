@@ -8,7 +8,7 @@ from pathlib import Path
 
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress
 from support.all_tables import EXAMPLES, expected_tables
 from support.commands import environment
 from support.deployment import configured

@@ -12,7 +12,7 @@ from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Session
 from fluvial.errors import FluvialError
 from fluvial.settings import CassandraSettings, KafkaSettings
-from fluvial.transport.admin import GroupProgress
+from fluvial.transport.groups import GroupProgress
 
 POLL_SECONDS = 0.25
 

@@ -9,9 +9,9 @@ from aiokafka import TopicPartition as Assigned
 from aiokafka.protocol.commit import OffsetFetchRequest, OffsetFetchResponse_v3
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from fluvial.alerts.delivery import Notifier, PendingAlert
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.settings import AlertSettings
+from fluvial.transport.alert_consumer import AlertConsumer, PendingAlert
 from support.mock_kafka import MockKafka, mock_kafka
 
 pytestmark = pytest.mark.slow
@@ -65,12 +65,12 @@ def committed(kafka: MockKafka) -> int:
         consumer.close()
 
 
-def notifier_of(kafka: MockKafka, endpoint: Endpoint) -> Notifier:
+def notifier_of(kafka: MockKafka, endpoint: Endpoint) -> AlertConsumer:
     settings = kafka.settings.model_copy(update={"session_seconds": 6.0})
-    return Notifier(settings, SETTINGS, endpoint)  # type: ignore[arg-type]
+    return AlertConsumer(settings, SETTINGS.group, ALERTS_TOPIC, endpoint)  # type: ignore[arg-type]
 
 
-async def posted(notifier: Notifier, kafka: MockKafka, end: int) -> None:
+async def posted(notifier: AlertConsumer, kafka: MockKafka, end: int) -> None:
     """Run a notifier until it commits ``end``."""
     stop = asyncio.Event()
     running = asyncio.create_task(notifier.run(stop))

@@ -22,8 +22,6 @@ from hypothesis import strategies as st
 from fluvial.alerts.delivery import (
     Accepted,
     AlertDelivery,
-    Notifier,
-    PendingAlert,
     PostOutcome,
     Rejected,
     RetryForHours,
@@ -39,6 +37,7 @@ from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.declare.alert_rules import ALERT
 from fluvial.errors import PublishError, TransportError
 from fluvial.settings import AlertSettings, KafkaSettings
+from fluvial.transport.alert_consumer import AlertConsumer, PendingAlert
 from fluvial.transport.fetch import FinishedPrefix
 from support.transport import eventually
 
@@ -436,8 +435,8 @@ def test_records_fetched_before_a_rebalance_are_dropped(
             async def commit(self, _: Any) -> None:
                 return
 
-        monkeypatch.setattr("fluvial.alerts.delivery.AIOKafkaConsumer", lambda **_: Consumer())
-        notifier: Any = Notifier(KafkaSettings(), AlertSettings(webhook_url="http://here"), Lanes())  # type: ignore[arg-type]
+        monkeypatch.setattr("fluvial.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Consumer())
+        notifier: Any = AlertConsumer(KafkaSettings(), "group", "fluvial.alerts", Lanes())  # type: ignore[arg-type]
         fetching = asyncio.create_task(notifier._fetch())
         for _ in range(20):
             await asyncio.sleep(0)
@@ -466,12 +465,14 @@ def test_notifier_stops_although_kafka_is_unreachable(monkeypatch: pytest.Monkey
 
         stop = commit
 
-    monkeypatch.setattr("fluvial.alerts.delivery.AIOKafkaConsumer", lambda **_: Away())
-    monkeypatch.setattr("fluvial.alerts.delivery.STOP_SECONDS", 0.01)
+    monkeypatch.setattr("fluvial.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Away())
+    monkeypatch.setattr("fluvial.transport.alert_consumer.STOP_SECONDS", 0.01)
 
     async def asked() -> None:
         settings = AlertSettings(webhook_url="http://here")
-        notifier = Notifier(KafkaSettings(), settings, AlertDelivery(Endpoint(lambda _: Accepted()), settings, never))
+        notifier = AlertConsumer(
+            KafkaSettings(), "group", "fluvial.alerts", AlertDelivery(Endpoint(lambda _: Accepted()), settings, never)
+        )
         notifier._prefixes[TopicPartition("fluvial.alerts", 0)] = FinishedPrefix(7)
         stop = asyncio.Event()
         stop.set()
@@ -485,7 +486,9 @@ async def test_unreachable_broker_is_reported_at_start() -> None:
     settings = AlertSettings(webhook_url="http://here")
     deliverer = AlertDelivery(Endpoint(lambda _: Accepted()), settings, lambda *_: asyncio.sleep(0))
     with pytest.raises(TransportError, match="no answer from Kafka"):
-        await Notifier(KafkaSettings(brokers="127.0.0.1:1"), settings, deliverer).run(asyncio.Event())
+        await AlertConsumer(KafkaSettings(brokers="127.0.0.1:1"), "group", "fluvial.alerts", deliverer).run(
+            asyncio.Event()
+        )
 
 
 def fetched(partition: int, offset: int) -> Any:

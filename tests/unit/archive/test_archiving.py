@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,7 @@ from fluvial.cli.query import report_expired_rows
 from fluvial.columnar.records import RecordColumns, Spans
 from fluvial.query.plan import Query, QueryTable, TimeRange
 from fluvial.settings import KafkaSettings, load_settings
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.reading import PartitionId
 from support.transport import eventually
@@ -88,8 +90,7 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
         )
         monkeypatch.setattr(f"fluvial.archive.{module}.read_erased", lambda *_: {})
     monkeypatch.setattr("fluvial.transport.erased.read_erased_rows", lambda *_: ({}, {}))
-    monkeypatch.setattr("fluvial.archive.archiver.topic_ids", lambda *_: {})
-    monkeypatch.setattr("fluvial.archive.archiver.admin_client", lambda _: None)
+    monkeypatch.setattr(KafkaAdmin, "connect", lambda _: SimpleNamespace(topic_ids=lambda _: {}))
     return log
 
 

@@ -26,6 +26,7 @@ from fluvial.monitoring.doctor import (
 )
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.settings import Settings
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.web.keys import KeyFile
 
 
@@ -51,7 +52,7 @@ def test_missing_permission_is_not_a_missing_worker() -> None:
             answer.set_exception(KafkaException(KafkaError(KafkaError.GROUP_AUTHORIZATION_FAILED)))
             return dict.fromkeys(groups, answer)
 
-    found = advice(list(check_groups(Settings(), Admin())), "error")
+    found = advice(list(check_groups(Settings(), KafkaAdmin(Admin(), "broker"))), "error")
     missing = "Kafka's user lacks the permission Describe for group"
     assert found == [f"{missing} fluvial-worker", f"{missing} fluvial-sink"]
 

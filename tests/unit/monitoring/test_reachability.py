@@ -133,7 +133,7 @@ def test_host_names_that_do_not_resolve_are_reported(monkeypatch: pytest.MonkeyP
 )
 def test_errors_of_the_kafka_client_become_reasons(code: int, text: str, reason: str, settings: str) -> None:
     down = KafkaError(KafkaError._ALL_BROKERS_DOWN, "1/1 brokers are down")
-    found = servers._of_kafka([KafkaError(code, text), down])
+    found = servers._of_kafka({error.name(): error.str() for error in (KafkaError(code, text), down)})
     assert (found.reason, found.settings) == (reason, settings)
 
 

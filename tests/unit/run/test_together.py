@@ -9,7 +9,7 @@ from fluvial.diagnostics.progress import no_report
 from fluvial.plan.graph import Catalog
 from fluvial.run.together import BACKFILL_RECORDS, _should_collect, _wait_for_no_lag
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.transport.admin import GroupPosition
+from fluvial.transport.groups import GroupPosition
 
 PIPELINES = {pipeline.result_topic: pipeline for pipeline in Catalog((DECLARATION,)).pipelines}
 

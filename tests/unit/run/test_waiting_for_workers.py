@@ -9,6 +9,7 @@ from fluvial.correct.rebuild.progress import Backlog
 from fluvial.plan.graph import Catalog
 from fluvial.run import waiting
 from fluvial.settings import Settings
+from fluvial.transport.admin import GroupDescription, KafkaAdmin
 
 LEFT_OUT = Backlog("hours", "hours", done=0, total=40, is_outdated=True)
 
@@ -27,8 +28,8 @@ class VirtualTime:
 @pytest.fixture
 def clock(monkeypatch):
     monkeypatch.setattr(waiting, "time", VirtualTime())
-    monkeypatch.setattr(waiting, "admin_client", lambda *_: None)
-    monkeypatch.setattr(waiting, "group_members", lambda *_: {"member": "host"})
+    admin = SimpleNamespace(describe_group=lambda _: GroupDescription("stable", {"member": "host"}))
+    monkeypatch.setattr(KafkaAdmin, "connect", lambda _: admin)
     return waiting.time
 
 

@@ -5,9 +5,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 
-from fluvial.transport.admin import CommittedOffsets, GroupPosition, GroupProgress
+from fluvial.errors import TransportError
+from fluvial.transport.groups import CommittedOffsets, GroupPosition, GroupProgress
 from support.mock_kafka import MockKafka, mock_kafka
 
 pytestmark = pytest.mark.slow
@@ -48,5 +49,5 @@ def test_unauthorized_offset_request_raises(kafka: MockKafka, monkeypatch: pytes
 
     offsets = CommittedOffsets(kafka.settings, GROUP)
     monkeypatch.setattr(offsets, "_consumer", SimpleNamespace(committed=refused))
-    with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
+    with pytest.raises(TransportError, match="Topic authorization failed"):
         offsets.read([(TOPIC, 0)], 10)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 
-from fluvial.transport.admin import missing_topic
+from fluvial.transport.admin import KafkaAdmin
 
 
 @pytest.mark.parametrize(
@@ -21,4 +21,4 @@ def test_missing_permission_is_named(code: int, message: str) -> None:
     answer: Future[Any] = Future()
     answer.set_exception(KafkaException(KafkaError(code)))
     admin = SimpleNamespace(describe_topics=lambda topics, request_timeout: {"t": answer})
-    assert missing_topic(admin, "t").message == message  # type: ignore[arg-type]
+    assert KafkaAdmin(admin, "broker").explain_missing("t").message == message  # type: ignore[arg-type]

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 from confluent_kafka import OFFSET_INVALID, KafkaError, KafkaException
-from confluent_kafka.admin import OffsetSpec
 
-from fluvial.transport.offsets import offsets_at
+from fluvial.errors import TransportError
+from fluvial.transport.admin import KafkaAdmin
 
 PLACE = ("readings", 0)
 ROOT = Path(__file__).parents[3]
@@ -36,24 +36,24 @@ class StaleAdmin:
 
 @pytest.mark.parametrize("stale_answer", [OFFSET_INVALID, KafkaError(KafkaError.FENCED_LEADER_EPOCH)])
 def test_new_leader_is_asked(stale_answer):
-    assert offsets_at(StaleAdmin(stale_answer), [PLACE], OffsetSpec.latest(), 30) == {PLACE: 42}
+    assert KafkaAdmin(StaleAdmin(stale_answer), "broker", 30).end_offsets([PLACE]) == {PLACE: 42}
 
 
 def test_partition_without_a_leader_is_an_error():
-    with pytest.raises(KafkaException, match=r"the leader of readings\[0\] does not answer"):
-        offsets_at(StaleAdmin(OFFSET_INVALID, has_leader=False), [PLACE], OffsetSpec.latest(), 0.3)
+    with pytest.raises(TransportError, match=r"the leader of readings\[0\] does not answer"):
+        KafkaAdmin(StaleAdmin(OFFSET_INVALID, has_leader=False), "broker", 0.3).end_offsets([PLACE])
 
 
 def test_call_after_a_timeout_finds_the_new_leader():
     admin = StaleAdmin(KafkaError(KafkaError._TIMED_OUT))
-    with pytest.raises(KafkaException):
-        offsets_at(admin, [PLACE], OffsetSpec.latest(), 0)
-    assert offsets_at(admin, [PLACE], OffsetSpec.latest(), 0) == {PLACE: 42}
+    with pytest.raises(TransportError):
+        KafkaAdmin(admin, "broker", 0).end_offsets([PLACE])
+    assert KafkaAdmin(admin, "broker", 0).end_offsets([PLACE]) == {PLACE: 42}
 
 
 def test_refusal_is_not_repeated():
-    with pytest.raises(KafkaException, match="TOPIC_AUTHORIZATION_FAILED"):
-        offsets_at(StaleAdmin(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED)), [PLACE], OffsetSpec.latest(), 30)
+    with pytest.raises(TransportError, match="Topic authorization failed; `fluvial init --rights show`"):
+        KafkaAdmin(StaleAdmin(KafkaError(KafkaError.TOPIC_AUTHORIZATION_FAILED)), "broker", 30).end_offsets([PLACE])
 
 
 def test_no_other_code_relies_on_the_cached_leaders():

@@ -10,9 +10,9 @@ from confluent_kafka import KafkaError
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
 from fluvial.transport import producer
-from fluvial.transport.messages import read_to_end
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import ProducerRecord, Publisher
+from support.messages import read_to_end
 from support.mock_kafka import MockKafka, mock_kafka
 
 pytestmark = pytest.mark.slow

@@ -2,20 +2,14 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any
 
-from confluent_kafka import KafkaException
-from confluent_kafka.admin import ConfigResource
-
-from fluvial.errors import TransportError
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import field_kind, without_null
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import KafkaAdmin
 
-TIMEOUT_SECONDS = 30.0
 # Kafka's default, for services that do not show the setting.
 SEGMENT_MS = 7 * 86_400_000
 UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
@@ -36,21 +30,8 @@ def remaining_in_topics(kafka: KafkaSettings, last_published_ms: Mapping[str, in
     Raises:
         TransportError: Kafka does not answer.
     """
-    if not last_published_ms:
-        return []
-    admin = admin_client(kafka)
-    resources = [ConfigResource(ConfigResource.Type.TOPIC, topic) for topic in last_published_ms]
-    try:
-        described: Any = admin.describe_configs(resources, request_timeout=TIMEOUT_SECONDS)
-        configs = {
-            resource.name: {name: entry.value for name, entry in future.result().items()}
-            for resource, future in described.items()
-        }
-    except KafkaException as e:
-        raise TransportError(
-            f"cannot read the retention of topics: {e.args[0].str()}", hint="check Kafka with `fluvial status`"
-        ) from None
-    return [Remaining(topic, deletion_date(configs[topic], ms)) for topic, ms in last_published_ms.items()]
+    admin = KafkaAdmin.connect(kafka)
+    return [Remaining(topic, deletion_date(admin.topic_config(topic), ms)) for topic, ms in last_published_ms.items()]
 
 
 def deletion_date(config: Mapping[str, str | None], published_ms: int) -> str:

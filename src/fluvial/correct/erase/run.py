@@ -38,13 +38,12 @@ from fluvial.query.tables import CATALOGUE, no_answer
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
-from fluvial.transport.admin import partition_counts
+from fluvial.transport.admin import existing_topics, partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import (
     ERASED_TOPIC,
     NOTHING_ERASED,
     ErasedWindows,
-    existing_topics,
     read_erased,
     select_records,
     store_erased,

@@ -9,9 +9,9 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, StoredCheckpoints, checkpoint_topic, read_topic
 from fluvial.stream_apps.rebuilds import seed_name
-from fluvial.transport.admin import GroupProgress, admin_client, partition_counts, topic_ids
+from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
-from fluvial.transport.erased import existing_topics
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.messages import write_records
 
 
@@ -120,7 +120,7 @@ def read_logs(settings: Settings, topics: Iterable[str]) -> dict[str, Log]:
     positions: dict[str, list[Any]] = {}
     for position in GroupProgress(settings.kafka).positions(settings.worker.group, topics):
         positions.setdefault(position.topic, []).append(position)
-    ids = topic_ids(admin_client(settings.kafka), list(positions))
+    ids = KafkaAdmin.connect(settings.kafka).topic_ids(positions)
     return {
         topic: Log(ids.get(topic, ""), tuple(p.begin for p in partitions), tuple(p.end for p in partitions))
         for topic, partitions in positions.items()
@@ -150,9 +150,7 @@ def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:
 def _read_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
     """Return the checkpoints of all topics, also of those that are no longer declared."""
     name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-    if name not in existing_topics(settings.kafka):
-        return []
-    partitions = range(partition_counts(settings.kafka, {name})[name])
+    partitions = range(KafkaAdmin.connect(settings.kafka).partition_counts().get(name, 0))
     checkpoints: dict[StateId, StoredCheckpoints] = {}
     for record in read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))):
         match record.key.decode(errors="replace").split("|"):

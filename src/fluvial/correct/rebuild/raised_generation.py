@@ -17,6 +17,7 @@ from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedRekey
 from fluvial.settings import Settings
+from fluvial.transport.admin import existing_topics
 from fluvial.transport.deployment import (
     DeploymentRecord,
     Rebuild,
@@ -24,7 +25,6 @@ from fluvial.transport.deployment import (
     read_deployment,
     store_deployment,
 )
-from fluvial.transport.erased import existing_topics
 
 log = logging.getLogger(__name__)
 

@@ -3,8 +3,6 @@
 import asyncio
 import logging
 
-from confluent_kafka import KafkaException, TopicCollection
-
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.steps import plan_steps, with_dependents
 from fluvial.errors import FluvialError
@@ -13,7 +11,7 @@ from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.settings import Settings
-from fluvial.transport.admin import admin_client
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import (
     APPLY_HINT,
     DeploymentRecord,
@@ -78,15 +76,13 @@ def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployme
 
 async def wait_for_revision(settings: Settings, revision: int) -> str:
     """Return the reason for a restart, as soon as the record of the deployment has another revision."""
-    admin = admin_client(settings.kafka, {"log_level": 2})
+    admin = KafkaAdmin.connect(settings.kafka, ANSWER_SECONDS)
     topic = settings.kafka.topic(deployment_topic(settings.worker.group))
     while True:
         try:
-            # A reader would create a missing topic. Not in a thread, which would delay a stop.
-            description = admin.describe_topics(TopicCollection([topic]), request_timeout=ANSWER_SECONDS)[topic]
-            await asyncio.shield(asyncio.wrap_future(description))
+            await admin.require_topic(topic)
             await _follow_revisions(settings, topic, revision)
-        except (KafkaException, FluvialError) as e:
+        except FluvialError as e:
             log.debug("cannot read the record of the deployment: %s", e)
             await asyncio.sleep(RETRY_SECONDS)
         else:

@@ -1,7 +1,6 @@
 """Write the recomputed rows that differ from the table's to the result topic or to a side table."""
 
 import asyncio
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
@@ -9,7 +8,6 @@ from typing import Protocol
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from confluent_kafka.admin import AdminClient
 
 from fluvial.columnar.records import I64, Column, Longs, Mask, take
 from fluvial.correct.replay.arrow_rows import deletion_columns, result_table
@@ -22,17 +20,14 @@ from fluvial.log.replays import WRITING, ReplayError, ReplayRecord, ReplayRecord
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable
-from fluvial.settings import KafkaSettings, Settings
+from fluvial.settings import Settings
 from fluvial.stream_apps.repair.protocol import Correction, without_states
-from fluvial.transport.admin import GroupProgress, admin_client, group_members
+from fluvial.transport.groups import GroupProgress, Patience
 
 CHUNK_ROWS = 50_000
-POLL_SECONDS = 0.5
 # After this time without progress, or without members, the sink is considered stopped.
 STUCK_SECONDS = 60.0
 MEMBERLESS_SECONDS = 3.0
-# Without this, librdkafka logs discarded responses on stderr.
-QUIET = {"log_level": 4}
 
 Columns = Mapping[str, Column]
 
@@ -63,47 +58,15 @@ def _take_rows(columns: Columns, rows: I64) -> dict[str, Column]:
 
 async def wait_for_sink(settings: Settings, topic: str, verb: str, report: ReportProgress) -> bool:
     """Wait until the sink has written the current records of a result topic; return False if it is stopped or stuck."""
-    return await wait_for_group(settings.kafka, settings.sink.group, topic, ProgressStep("sink", verb), report)
 
+    def report_step(step: ProgressStep) -> None:
+        report(replace(step, message=f"{verb} {topic}: {step.message}"))
 
-async def wait_for_group(
-    kafka: KafkaSettings, group: str, topic: str, step: ProgressStep, report: ReportProgress
-) -> bool:
-    """Wait until a consumer group has processed the current records of a topic; return False if it is stopped or stuck.
-
-    ``step`` has the name of the process for ``report``, and the verb for what it does with the records.
-    """
-    progress = GroupProgress(kafka)
-    admin = admin_client(kafka, QUIET)
-    ends = {p.partition: p.end for p in await asyncio.to_thread(progress.positions, group, {topic})}
-    total = least = -1
-    since = time.monotonic()
-    while True:
-        positions = await asyncio.to_thread(progress.positions, group, {topic})
-        left = sum(max(ends[p.partition] - max(p.committed, p.begin), 0) for p in positions if p.partition in ends)
-        total = max(total, left)
-        if left == 0:
-            report(replace(step, message=f"ready: all records of {topic}", done=total, total=total))
-            return True
-        report(replace(step, message=f"{step.message} {left:,} records of {topic}", done=total - left, total=total))
-        if least < 0 or left < least:
-            least = left
-            since = time.monotonic()
-        idle = time.monotonic() - since
-        if idle > STUCK_SECONDS or (
-            idle > MEMBERLESS_SECONDS and not await asyncio.to_thread(has_members, admin, group)
-        ):
-            return False
-        await asyncio.sleep(POLL_SECONDS)
-
-
-def has_members(admin: AdminClient, group: str) -> bool:
-    """Return whether a consumer group has members. Blocking.
-
-    Raises:
-        TransportError: Kafka does not answer.
-    """
-    return bool(group_members(admin, group))
+    patience = Patience(stalled_seconds=STUCK_SECONDS, memberless_seconds=MEMBERLESS_SECONDS)
+    if await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, [topic], patience, report_step):
+        return False
+    report(ProgressStep("sink", f"ready: all records of {topic}"))
+    return True
 
 
 @dataclass(slots=True)

@@ -3,6 +3,7 @@
 Rows are read at a consistency level, or from each replica separately.
 """
 
+import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -25,8 +26,9 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan, plan_topics
 from fluvial.settings import CassandraSettings, Settings
 from fluvial.stream_apps.placement import key_fields
-from fluvial.transport.admin import GroupPosition, GroupProgress, partition_counts
+from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
 from fluvial.verify.audit.ledger import (
     AuditedLine,
     LedgerLine,
@@ -58,7 +60,6 @@ NODE_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.2
 
 LEDGER = ("records", "ticks", "aggregated", "duplicates", "late", "dead_lettered", "filtered")
-POLL_SECONDS = 0.3
 # Uncommitted rows are kept in memory.
 MAX_UNWRITTEN_ROWS = 1_000_000
 
@@ -491,20 +492,9 @@ class Auditor:
     def _wait_for_sink(self, wait_seconds: float) -> dict[str, list[GroupPosition]]:
         """Wait until the sink has written all current rows; return the partitions where it is behind, by topic."""
         topics = [p.result_topic for p in self._pipelines]
-        ends = {(p.topic, p.partition): p.end for p in self._positions(topics, self._settings.sink.group)}
-        deadline = time.monotonic() + wait_seconds
-        while True:
-            now = self._positions(topics, self._settings.sink.group)
-            behind = [
-                GroupPosition(p.topic, p.partition, p.committed, p.begin, ends[p.topic, p.partition])
-                for p in now
-                if max(p.committed, p.begin) < ends.get((p.topic, p.partition), 0)
-            ]
-            rows = sum(p.lag for p in behind)
-            if not behind or time.monotonic() >= deadline:
-                break
-            self._report(ProgressStep("sink", f"{rows:,} rows behind: waiting"))
-            time.sleep(POLL_SECONDS)
+        patience = Patience(total_seconds=wait_seconds)
+        behind = asyncio.run(self._progress.wait_for_sink(self._settings.sink.group, topics, patience, self._report))
+        rows = sum(position.lag for position in behind)
         if rows > MAX_UNWRITTEN_ROWS:
             raise AuditError(
                 f"the sink is {rows:,} rows behind the result topics",

@@ -11,7 +11,8 @@ from fluvial.declare.joins import JOIN_SUFFIX
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
-from fluvial.transport.admin import GroupProgress, partition_counts
+from fluvial.transport.admin import partition_counts
+from fluvial.transport.groups import GroupProgress
 
 
 @dataclass(frozen=True, slots=True)

@@ -8,7 +8,6 @@ from typing import Any
 from uuid import UUID
 
 import numpy as np
-from confluent_kafka import KafkaException, Message
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import RegistryUnavailableError, UnknownSchemaError
@@ -17,13 +16,15 @@ from fluvial.errors import AuditError
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import RegistrySettings, Settings
-from fluvial.transport.admin import GroupPosition
+from fluvial.transport.admin import kafka_errors
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.dead_letters import named_pipelines
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
+from fluvial.transport.groups import GroupPosition
 from fluvial.verify.audit.ledger import SideTopicCount
 from fluvial.verify.oracle.from_kafka import (
+    KafkaMessage,
     RegistryUnreachableError,
     SchemaById,
     decode_message,
@@ -109,23 +110,19 @@ class AuditReader:
         generation = self._settings.worker.generation
         return read_erased(self._settings.kafka, below_generation=generation) if generation else NOTHING_ERASED
 
-    def messages(self, topic: str, partition: int, begin: int, until: int) -> Iterator[Message]:
+    def messages(self, topic: str, partition: int, begin: int, until: int) -> Iterator[KafkaMessage]:
         """Yield the records of a partition from ``begin`` up to, not including, ``until``, except those that workers ignore.
 
         Raises:
-            AuditError: Kafka does not answer.
+            TransportError: Kafka does not answer.
         """
         if begin >= until:
             return
         ignored = frozenset(self._ignored.get((topic, partition), np.zeros(0)).tolist())
-        try:
+        with kafka_errors(f"read {topic}[{partition}]"):
             for message in read_messages(self._connection, topic, partition, begin=begin, until=until):
                 if message.offset() not in ignored:
                     yield message
-        except KafkaException as e:
-            raise AuditError(
-                f"cannot read {topic}[{partition}]: {e.args[0].str()}", hint="check Kafka with `fluvial status`"
-            ) from None
 
     def count(self, topic: str, partition: int, begin: int, until: int, meter: ProgressMeter) -> int:
         """Count the records of a partition from ``begin`` up to ``until``; the meter counts offsets."""

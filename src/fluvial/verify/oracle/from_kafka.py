@@ -27,6 +27,9 @@ SchemaById = Callable[[int | UUID], Schema]
 READ_TIMEOUT_SECONDS = 60.0
 NOT_FOUND = 404
 
+# What `read_messages` yields, for callers that do not import the client.
+KafkaMessage = Message
+
 
 class RegistryUnreachableError(Exception):
     """The registry is unavailable, so it is unknown whether a payload is valid."""

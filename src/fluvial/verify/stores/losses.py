@@ -11,20 +11,19 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
-from confluent_kafka import KafkaException
-
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import DRIVER_ERRORS, CassandraError, connected
-from fluvial.errors import FluvialError, TransportError
+from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
-from fluvial.transport.admin import CommittedOffsets, admin_client
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
-from fluvial.transport.messages import RecordReader
+from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 from fluvial.verify.stores.marks import (
     Marks,
     TopicMark,
@@ -35,10 +34,11 @@ from fluvial.verify.stores.marks import (
     write_marks,
 )
 from fluvial.verify.stores.rows import RowSampler
-from fluvial.verify.stores.topics import TIMEOUT_SECONDS, first_offsets, mark_topics, truncated_partitions
+from fluvial.verify.stores.topics import first_offsets, mark_topics, truncated_partitions
 
 # A broker that has just lost the leadership of a partition may still answer with its old end.
 CONFIRM_SECONDS = 2.0
+TIMEOUT_SECONDS = 10.0
 # Fewer missing rows may have been rejected by Cassandra, or deleted by hand.
 LOST_SHARE = 0.5
 
@@ -188,8 +188,8 @@ class StoreCheck:
                     self._last_written[pipeline] = marks.written
 
     @cached_property
-    def _admin(self) -> Any:
-        return admin_client(self._settings.kafka, {"log_level": 2})
+    def _admin(self) -> KafkaAdmin:
+        return KafkaAdmin.connect(self._settings.kafka, TIMEOUT_SECONDS)
 
     @cached_property
     def _committed(self) -> CommittedOffsets:
@@ -197,7 +197,8 @@ class StoreCheck:
 
     @cached_property
     def _reader(self) -> RecordReader:
-        return self._clients.enter_context(closing(RecordReader(self._settings.kafka)))
+        options = ReadOptions(fetches=SMALL_FETCHES, silence_seconds=TIMEOUT_SECONDS)
+        return self._clients.enter_context(closing(RecordReader(self._settings.kafka, options)))
 
     def _read_marks(self) -> dict[str, Marks]:
         """Return the marks by pipeline, except those that a higher generation has outdated."""
@@ -298,7 +299,5 @@ def _named_errors() -> Iterator[None]:
     hint = "`fluvial status` shows the servers, `fluvial init --rights show` the permissions of each service"
     try:
         yield
-    except KafkaException as e:
-        raise TransportError(f"Kafka does not describe the topics: {e.args[0].str()}", hint=hint) from None
     except DRIVER_ERRORS as e:
         raise CassandraError(f"a request to Cassandra has failed: {type(e).__name__}: {e}", hint=hint) from None

@@ -17,7 +17,8 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
-from fluvial.transport.messages import RecordReader
+from fluvial.transport.messages import columns_of
+from fluvial.transport.ranges import RecordReader
 
 SAMPLE_RECORDS = 8
 # How far after missing rows their deletions are searched for.
@@ -55,7 +56,7 @@ class RowSampler:
 
     def _sample(self, partition: int, begin: int, end: int) -> float | None:
         topic = self.pipeline.result_topic
-        records = self.reader.read(topic, partition, begin, end)
+        records = self._read(partition, begin, end)
         share = self._look_up(self._expected_rows(records, self.decoder.decode(records)))
         if not share:
             return share
@@ -64,9 +65,14 @@ class RowSampler:
         records = without_erased(records, erased_offsets)
         events = self.decoder.decode(records)
         is_present = events.ok & ~erased_rows(events, erased_windows.get(topic, ()))
-        deleted = self._deleted_keys(self.reader.read(topic, partition, begin, end + SEARCHED_RECORDS))
+        deleted = self._deleted_keys(self._read(partition, begin, end + SEARCHED_RECORDS))
         rows = self._expected_rows(records, EventColumns(events.columns, is_present, ()))
         return self._look_up([row for row in rows if row.primary_key not in deleted])
+
+    def _read(self, partition: int, begin: int, end: int) -> RecordColumns:
+        topic = self.pipeline.result_topic
+        records = self.reader.read_range(topic, {partition: (begin, end)})
+        return columns_of(topic, partition, (record for _, record in records if record.offset >= begin), end)
 
     def _expected_rows(self, records: RecordColumns, events: EventColumns) -> list[_Row]:
         is_expected = events.ok & ~is_deletion(records) & (events.longs("generation").values >= self.generation)

@@ -13,12 +13,13 @@ import pytest
 from fluvial.avro.schema import load_schema
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PrivacyRules, PseudonymKey, topic_privacy_rules
-from fluvial.producers.feeds import connector, sources
+from fluvial.producers.feeds import sources
 from fluvial.producers.feeds.connector import FeedCursors
 from fluvial.producers.feeds.messages import FeedMessage, parse_jetstream, parse_jetstream2
 from fluvial.producers.feeds.sources import EventStreamSource, JetstreamSource, NdjsonSource
 from fluvial.run import feed as feeding
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
+from fluvial.transport.control import ControlTopic
 from support.feed_servers import BEGUN_US, SECOND_US, jetstream_server, recorded_commits, sse_server
 from support.feeds import MemoryCursors, deletions, feeder, published, run_until
 from support.gateway_ingest import POSTS, HeldPublisher
@@ -115,13 +116,11 @@ async def test_cursor_ahead_of_the_server_is_a_gap_and_is_replaced() -> None:
     assert int(kept.written[-1]) < BEGUN_US + 20 * SECOND_US
 
 
-def test_deleted_cursor_resets_only_its_feed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def record(key: bytes, value: bytes | None) -> Any:
-        return SimpleNamespace(key=lambda: key, value=lambda: value)
-
-    log = [record(b"a", b'{"cursor": "1"}'), record(b"b", b'{"cursor": "2"}'), record(b"a", None)]
-    monkeypatch.setattr(connector, "read_to_end", lambda *_: log)
-    assert FeedCursors(KafkaSettings(), None)._read() == {"b": "2"}  # type: ignore[arg-type]
+async def test_deleted_cursor_resets_only_its_feed(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = [("a", b'{"cursor": "1"}'), ("b", b'{"cursor": "2"}'), ("a", None)]
+    monkeypatch.setattr(ControlTopic, "_read_records", lambda _: log)
+    cursors = FeedCursors(KafkaSettings(), None)  # type: ignore[arg-type]
+    assert [await cursors.read(name) for name in "ab"] == [None, "2"]
 
 
 async def test_logs_and_counters_contain_no_secrets_or_messages(caplog: pytest.LogCaptureFixture) -> None:

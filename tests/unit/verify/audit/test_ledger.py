@@ -8,7 +8,7 @@ import pytest
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.transport.admin import GroupPosition
+from fluvial.transport.groups import GroupPosition
 from fluvial.verify.audit import ledger
 
 

@@ -30,7 +30,8 @@ class Election:
 
     def __init__(self, kafka: KafkaSettings, group: str, source: str) -> None:
         self.is_active = False
-        self._group, self._source = group, source
+        self._group = group
+        self._source = source
         self._config = librdkafka_config(kafka) | {
             "group.id": group,
             "enable.auto.commit": False,

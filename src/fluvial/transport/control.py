@@ -1,0 +1,72 @@
+"""Control topics: small topics in which processes record facts for one another, as values with text keys.
+
+They hold the record of the deployment, the list of erased records, the marks of handled dead letters, the cursors of feeds, the
+positions of copiers, and the starts of lookups. Each has a topic of its own, because permissions and retention differ.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.messages import write_records
+from fluvial.transport.ranges import read_range
+from fluvial.transport.reading import LogReader, read_batches
+
+# So many offsets at the end are searched first; aborted transactions may require more.
+TAIL_OFFSETS = 16
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class ControlTopic(Generic[T]):
+    """A control topic and the format of its values. Methods raise `TransportError`, and all but `read_last` block.
+
+    A missing topic counts as empty, unless it ``is_required``: deployments of earlier releases lack some.
+    """
+
+    kafka: KafkaSettings
+    name: str
+    encode: Callable[[T], bytes]
+    decode: Callable[[bytes], T]
+    is_required: bool = False
+
+    def read_all(self) -> Iterator[tuple[str, T]]:
+        """Yield all values with their keys, including superseded ones; those of one key in the order of writing."""
+        return ((key, self.decode(value)) for key, value in self._read_records() if value)
+
+    def read_newest(self, key: str) -> T | None:
+        """Return the newest value of a key; None if there is none, or a tombstone has deleted it."""
+        value = dict(self._read_records()).get(key)
+        return self.decode(value) if value else None
+
+    async def read_last(self) -> T | None:
+        """Return the last value of an existing topic with one key. It searches backwards, so the topic may be long."""
+        async with LogReader(self.kafka, {self.name}) as reader:
+            first, end = (await reader.bounds([(self.name, 0)]))[self.name, 0]
+            length = TAIL_OFFSETS
+            while end > first:
+                begin = max(first, end - length)
+                values: list[bytes | None] = []
+                async for batch in read_batches(reader, self.name, {0: (begin, end)}):
+                    values += batch.columns().value[-1:].tolist()
+                if values and values[-1] is not None:
+                    return self.decode(values[-1])
+                end = begin
+                length *= TAIL_OFFSETS
+        return None
+
+    def write(self, values: Mapping[str, T]) -> None:
+        """Store values by key, and return when Kafka has acknowledged them."""
+        write_records(self.kafka, self.name, {key: self.encode(value) for key, value in values.items()})
+
+    def _read_records(self) -> Iterator[tuple[str, bytes | None]]:
+        admin = KafkaAdmin.connect(self.kafka)
+        partitions = admin.partition_counts().get(self.name, 0)
+        if self.is_required and not partitions:
+            admin.topic_shapes([self.name])  # fails if the user may not see it
+            partitions = 1  # the reader waits for a topic that has just been created
+        for _, record in read_range(self.kafka, self.name, dict.fromkeys(range(partitions), (0, None))):
+            yield (record.key or b"").decode(errors="replace"), record.value

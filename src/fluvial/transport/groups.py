@@ -1,0 +1,151 @@
+"""The progress of consumer groups: committed offsets, lag, and waiting until a group has consumed the current records.
+
+`AdminClient.list_consumer_group_offsets` reads through a null pointer when the group's coordinator answers that it has
+moved or is loading (librdkafka issue 5040, also in 2.16): a broker that moves or starts would crash every process that
+calls it. `CommittedOffsets` therefore uses a consumer that joins no group.
+"""
+
+import asyncio
+import math
+import time
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, replace
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, KafkaRequestError, kafka_errors, partitions_of
+from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.offsets import Place
+
+POLL_SECONDS = 0.5
+RETRY_SECONDS = 0.2
+_TRANSIENT = (
+    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
+    KafkaError.COORDINATOR_NOT_AVAILABLE,
+    KafkaError.NOT_COORDINATOR,
+    KafkaError.LEADER_NOT_AVAILABLE,
+    KafkaError._TRANSPORT,
+    KafkaError._TIMED_OUT,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupPosition:
+    """A group's progress in a partition: ``committed`` is the next offset to process (−1: none yet)."""
+
+    topic: str
+    partition: int
+    committed: int
+    begin: int
+    end: int
+
+    @property
+    def lag(self) -> int:
+        """The number of uncommitted records; all records of the log if nothing is committed yet."""
+        return max(self.end - max(self.committed, self.begin), 0)
+
+
+@dataclass(frozen=True, slots=True)
+class Patience:
+    """When to stop waiting: after a time in total, without progress, or without progress if the group has no members."""
+
+    total_seconds: float = math.inf
+    stalled_seconds: float = math.inf
+    memberless_seconds: float = math.inf
+
+
+class GroupProgress:
+    """Reads the progress of consumer groups. Methods raise `TransportError` if Kafka does not answer."""
+
+    def __init__(self, kafka: KafkaSettings) -> None:
+        self._admin = KafkaAdmin.connect(kafka)
+        self._kafka = kafka
+        self._committed: dict[str, CommittedOffsets] = {}
+
+    def positions(self, group: str, topics: Iterable[str]) -> list[GroupPosition]:
+        """Return the group's position in every partition of the topics. Missing topics are omitted. Blocking."""
+        names = sorted(topics)
+        deadline = time.monotonic() + ANSWER_SECONDS
+        while True:
+            try:
+                return self._read_positions(group, names)
+            except KafkaRequestError as e:
+                # A coordinator that has just started responds that it is loading.
+                if e.code not in _TRANSIENT or time.monotonic() > deadline:
+                    raise
+                time.sleep(RETRY_SECONDS)
+
+    def lag(self, group: str, topics: Iterable[str]) -> int:
+        """Return the number of records in the topics that the group has not committed. Blocking."""
+        return sum(position.lag for position in self.positions(group, topics))
+
+    async def wait_for_sink(
+        self, group: str, topics: Collection[str], patience: Patience, report: ReportProgress = no_report
+    ) -> list[GroupPosition]:
+        """Wait until a group of sinks has committed the records that the topics have now, so that they are in Cassandra.
+
+        Return the partitions in which it is still behind when the patience ends, with the ends that it should have reached.
+        """
+        positions = await asyncio.to_thread(self.positions, group, topics)
+        ends = {(at.topic, at.partition): at.end for at in positions}
+        total = least_lag = sum(at.lag for at in positions)
+        started_at = advanced_at = time.monotonic()
+        while behind := [at for at in positions if at.lag]:
+            lag = sum(at.lag for at in behind)
+            if lag < least_lag:
+                least_lag = lag
+                advanced_at = time.monotonic()
+            stalled_seconds = time.monotonic() - advanced_at
+            if time.monotonic() - started_at >= patience.total_seconds or stalled_seconds >= patience.stalled_seconds:
+                break
+            if stalled_seconds >= patience.memberless_seconds and not await self._has_members(group):
+                break
+            report(ProgressStep("sink", f"{lag:,} records to go", total - least_lag, total))
+            await asyncio.sleep(POLL_SECONDS)
+            positions = await asyncio.to_thread(self.positions, group, topics)
+            positions = [replace(at, end=ends.get((at.topic, at.partition), 0)) for at in positions]
+        return behind
+
+    async def _has_members(self, group: str) -> bool:
+        return bool((await asyncio.to_thread(self._admin.describe_group, group)).members)
+
+    def _read_positions(self, group: str, topics: list[str]) -> list[GroupPosition]:
+        counts = self._admin.partition_counts()
+        places = partitions_of({topic: counts.get(topic, 0) for topic in topics})
+        firsts = self._admin.first_offsets(places)
+        ends = self._admin.end_offsets(places)
+        if group not in self._committed:
+            self._committed[group] = CommittedOffsets(self._kafka, group)
+        committed = self._committed[group].read(places, ANSWER_SECONDS)
+        return [GroupPosition(*place, committed.get(place, -1), firsts[place], ends[place]) for place in places]
+
+
+class CommittedOffsets:
+    """The committed offsets of one group. Blocking. It never joins the group."""
+
+    def __init__(self, kafka: KafkaSettings, group: str) -> None:
+        self._group = group
+        self._consumer = Consumer(
+            librdkafka_config(kafka) | {"group.id": group, "enable.auto.commit": False, "log_level": 2}
+        )
+
+    def read(self, places: Iterable[Place], timeout_seconds: float) -> dict[Place, int]:
+        """Return the committed offset of each (topic, partition) that has one.
+
+        Raises:
+            KafkaRequestError: no response in time, or the group or a topic is not readable.
+        """
+        partitions = [TopicPartition(*place) for place in places]
+        with kafka_errors(f"read the offsets of group {self._group}"):
+            answers = self._consumer.committed(partitions, timeout_seconds) if partitions else []
+            for answer in answers:
+                # An unknown topic was deleted meanwhile.
+                if answer.error is not None and answer.error.code() != KafkaError.UNKNOWN_TOPIC_OR_PART:
+                    raise KafkaException(answer.error)
+        return {(answer.topic, answer.partition): answer.offset for answer in answers if answer.offset >= 0}
+
+    def close(self) -> None:
+        """Close the connections."""
+        self._consumer.close()

@@ -1,0 +1,131 @@
+"""Read ranges of offsets record by record, in the calling thread and without joining a group. For batches, see `reading`."""
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
+
+from fluvial.errors import TransportError
+from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import KafkaRequestError
+from fluvial.transport.connection import librdkafka_config
+from fluvial.transport.messages import PlainRecord
+from fluvial.transport.offsets import Place
+
+RECORDS_PER_POLL = 100
+POLL_SECONDS = 0.02
+# Left to itself, a connected consumer looks up the leaders of a newly assigned topic after up to this time.
+LEADER_LOOKUP_SECONDS = 1.0
+SMALL_FETCHES = {"queued.min.messages": 1, "max.partition.fetch.bytes": 64 << 10, "log_level": 2}
+LARGE_FETCHES = {"queued.max.messages.kbytes": 32 << 10, "max.partition.fetch.bytes": 8 << 20}
+_CONSUMER_OPTIONS = {
+    "enable.auto.commit": False,
+    "auto.offset.reset": "earliest",
+    "isolation.level": "read_committed",
+    "check.crcs": True,
+    # The end of a partition is a separate event, because transaction markers use offsets without a record.
+    "enable.partition.eof": True,
+    # The broker reports the end by an empty response, after waiting for this time.
+    "fetch.wait.max.ms": 20,
+    # By default, a full queue stops fetching for a second.
+    "fetch.queue.backoff.ms": 10,
+}
+
+# By partition: the first offset, and the one after the last (None: the current end).
+OffsetRanges = Mapping[int, tuple[int, int | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    """The ``group`` is never joined, but the user needs the permission to describe it."""
+
+    group: str = "fluvial-reader"
+    fetches: Mapping[str, int] = field(default_factory=dict)
+    silence_seconds: float = 30.0
+
+
+def read_range(
+    kafka: KafkaSettings, topic: str, ranges: OffsetRanges, options: ReadOptions | None = None
+) -> Iterator[tuple[int, PlainRecord]]:
+    """Connect, yield what `RecordReader.read_range` yields, and disconnect."""
+    with closing(RecordReader(kafka, options or ReadOptions())) as reader:
+        yield from reader.read_range(topic, ranges)
+
+
+class RecordReader:
+    """Reads committed records. It connects on first use. Reads raise `TransportError` if Kafka is silent or denies access."""
+
+    def __init__(self, kafka: KafkaSettings, options: ReadOptions) -> None:
+        self._kafka = kafka
+        self._options = options
+        self._consumer: Any = None
+
+    def read_range(self, topic: str, ranges: OffsetRanges) -> Iterator[tuple[int, PlainRecord]]:
+        """Yield records with their partitions, in offset order per partition.
+
+        A partition is read from its oldest record if the first offset is outside its log.
+        """
+        unfinished = {(topic, at): begin for at, (begin, end) in ranges.items() if end is None or begin < end}
+        for (_, partition), record in self._consume(unfinished):
+            _, end = ranges[partition]
+            if end is None or record.offset < end:
+                yield partition, record
+            if end is not None and record.offset + 1 >= end:
+                del unfinished[topic, partition]
+
+    def read_first(self, offsets: Mapping[Place, int]) -> Iterator[tuple[Place, PlainRecord]]:
+        """Yield the first record at or after an offset, of each partition that has one."""
+        unfinished = dict(offsets)
+        for place, record in self._consume(unfinished):
+            del unfinished[place]
+            yield place, record
+
+    def close(self) -> None:
+        """Close the connections."""
+        if self._consumer is not None:
+            self._consumer.close()
+            self._consumer = None
+
+    def _consume(self, unfinished: dict[Place, int]) -> Iterator[tuple[Place, PlainRecord]]:
+        """Yield the records of each partition from its offset, until it ends or the caller removes it from the dict."""
+        if not unfinished:
+            return
+        topics = sorted({topic for topic, _ in unfinished})
+        action = f"read {', '.join(topics)}"
+        self._connect(topics)
+        self._consumer.assign([TopicPartition(*place, offset) for place, offset in unfinished.items()])
+        advanced_at = time.monotonic()
+        while unfinished:
+            for message in self._consumer.consume(RECORDS_PER_POLL, timeout=POLL_SECONDS):
+                place = message.topic(), message.partition()
+                if (error := message.error()) is None:
+                    if place in unfinished:
+                        yield place, _as_record(message)
+                        advanced_at = time.monotonic()
+                elif error.code() == KafkaError._PARTITION_EOF:
+                    unfinished.pop(place, None)
+                elif error.fatal() or not error.retriable():
+                    raise KafkaRequestError(action, error)
+            if unfinished and time.monotonic() - advanced_at > self._options.silence_seconds:
+                raise TransportError(
+                    f"cannot {action}: no answer for {self._options.silence_seconds:.0f} s",
+                    hint="check Kafka with `fluvial status`",
+                )
+        self._consumer.unassign()
+
+    def _connect(self, topics: list[str]) -> None:
+        if self._consumer is None:
+            config = {**librdkafka_config(self._kafka), **_CONSUMER_OPTIONS, **self._options.fetches}
+            self._consumer = Consumer(config | {"group.id": self._kafka.id(self._options.group)})
+            return
+        with suppress(KafkaException):  # it only saves time
+            for topic in topics:
+                self._consumer.list_topics(topic, timeout=LEADER_LOOKUP_SECONDS)
+
+
+def _as_record(message: Any) -> PlainRecord:
+    _, timestamp = message.timestamp()
+    return PlainRecord(message.offset(), timestamp, message.key(), message.value(), message.headers() or ())
