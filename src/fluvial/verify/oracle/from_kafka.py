@@ -17,7 +17,7 @@ from uuid import UUID
 import fastavro
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Message, TopicPartition
 
-from fluvial.declare import pipelines as declarations
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import Kind, OracleResult, Record, run
 
 Schema = Any
@@ -36,7 +36,7 @@ class RegistryUnreachableError(Exception):
 
 
 def run_oracle(
-    pipeline: declarations.PlannedPipeline,
+    pipeline: PlannedPipeline,
     brokers: str,
     schemas: SchemaById,
     *,
