@@ -5,7 +5,6 @@ from typing import Any
 
 import fastavro
 import numpy as np
-from fastavro.read import LOGICAL_READERS
 
 from fluvial.avro.decode_kernel import FRAME, NO_VALUE
 from fluvial.avro.header_ids import WriterSchemas
@@ -13,12 +12,12 @@ from fluvial.avro.schema import SchemaSource, UnknownSchemaError, writer_schema
 from fluvial.avro.transcoder import StructureCheck
 from fluvial.columnar.records import RecordColumns, RowError, Spans
 from fluvial.errors import SchemaError
+from fluvial.producers.external.avro_structure import InterpretedCheck
+from fluvial.producers.external.avro_values import mark_conversions, register_readers
 from fluvial.producers.external.cells import DECODE
-from fluvial.producers.external.logical_types import LogicalType, find_logical_type
 
-# fastavro's readers are global. Under a name of its own, this one leaves other users of fastavro alone.
-_OWN_TYPE = "fluvial-connect"
-_CARRIERS = ("int", "long", "bytes", "fixed", "string", "record")
+# The check of its data, and the schema for fastavro.
+_Writer = tuple[StructureCheck | InterpretedCheck, Any]
 
 
 class AvroFormat:
@@ -26,8 +25,8 @@ class AvroFormat:
 
     def __init__(self, schemas: SchemaSource) -> None:
         self._schemas = WriterSchemas(schemas)
-        self._writers: dict[int, tuple[StructureCheck, Any]] = {}
-        LOGICAL_READERS.update({f"{carrier}-{_OWN_TYPE}": _read_logical_type for carrier in _CARRIERS})
+        self._writers: dict[int, _Writer] = {}
+        register_readers()
 
     def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
         """Return a dict for each record, and the errors.
@@ -60,28 +59,21 @@ class AvroFormat:
         faults = check.find_errors(data)
         return [faults.get(i) or _read(datum or b"", schema) for i, datum in enumerate(data.tolist())]
 
-    def _load_writer(self, schema_id: int) -> tuple[StructureCheck, Any]:
+    def _load_writer(self, schema_id: int) -> _Writer:
         if schema_id not in self._writers:
-            schema = writer_schema(self._schemas.by_id(schema_id))
-            self._writers[schema_id] = StructureCheck(schema), fastavro.parse_schema(_mark_logical_types(schema))
+            self._writers[schema_id] = _prepare_writer(self._schemas.by_id(schema_id))
         return self._writers[schema_id]
 
 
-def _mark_logical_types(node: Any) -> Any:
-    """Return a schema in which fastavro passes the values of Connect's and Debezium's types to `_read_logical_type`."""
-    if isinstance(node, list):
-        return [_mark_logical_types(branch) for branch in node]
-    if not isinstance(node, dict):
-        return node
-    if node.get("type") in _CARRIERS and (logical_type := find_logical_type(node)) is not None:
-        return node | {"logicalType": _OWN_TYPE, _OWN_TYPE: [logical_type.name, logical_type.scale]}
-    return node | {
-        part: _mark_logical_types(node[part]) for part in ("type", "fields", "items", "values") if part in node
-    }
-
-
-def _read_logical_type(value: Any, writer: Any, _reader: Any) -> Any:
-    return LogicalType(*writer[_OWN_TYPE]).decode(value)
+def _prepare_writer(registered: Any) -> _Writer:
+    try:
+        schema = mark_conversions(writer_schema(registered))
+    except (KeyError, TypeError, AttributeError, RecursionError) as e:
+        raise SchemaError(f"invalid Avro schema: {type(e).__name__}: {e}") from None
+    try:
+        return StructureCheck(schema), fastavro.parse_schema(schema)
+    except SchemaError:
+        return InterpretedCheck(schema), fastavro.parse_schema(schema)
 
 
 def _read(datum: bytes, schema: Any) -> dict[str, Any] | tuple[str, str]:

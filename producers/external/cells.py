@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import date, time
+from decimal import Decimal
 from typing import Any, Protocol
 
 import numpy as np
@@ -160,6 +161,8 @@ def cell_text(value: Any) -> bytes:
         return b"true" if value else b"false"
     if isinstance(value, bytes):
         return value
+    if isinstance(value, Decimal):  # str() writes 0.00000000 as 0E-8
+        return format(value, "f").encode()
     if isinstance(value, (WrittenNumber, CompositeValue)):
         return value.text.encode()
     return (value.isoformat() if isinstance(value, (date, time, EncodedTime)) else str(value)).encode()

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, replace
+from decimal import Decimal
 from typing import Any
 
 import numpy as np
@@ -15,7 +16,7 @@ from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
 from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
-from fluvial.producers.convert.values import convert_column, mask_of
+from fluvial.producers.convert.values import bytes_of, convert_column, mask_of
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.external.cells import Cells, TypedTime, cell_text
 from fluvial.producers.external.json_scanner import LIST, NESTED_LIST, OBJECT
@@ -28,6 +29,10 @@ VALIDATE = "validate"
 MISSING_FIELD, INVALID_FIELD = "MissingField", "InvalidField"
 # With ``values``, each measure is a document of its own, which has it under these names.
 MEASURE_PATHS = {METRIC: "$metric", VALUE: "$value", UNIT: "$unit"}
+# A double has every integer up to this one.
+MAX_EXACT_DOUBLE = 2**53
+# With a point or a signed exponent: "12E4" may be a hexadecimal id.
+_SCIENTIFIC = r"^-?\d{1,19}(\.\d{1,30}[eE][+-]?|[eE][+-])\d{1,2}$"
 
 
 @dataclass(frozen=True, slots=True)
@@ -266,6 +271,8 @@ class FieldMapping:
         return numbers.cast(pa.string()).cast(pa.binary())
 
     def _convert_cells(self, cells: pa.Array, field: EventField, rules: TimeRules, invalid: InvalidRows) -> Column:
+        if field.kind == "integer" and not field.is_boolean:
+            cells = _expand_exponents(cells)
         column = convert_column(cells, field, rules, self._external.nulls, invalid, field.name)
         if field.name in (self._topic.key, self._topic.event_time):
             invalid.mark(is_null(column), f"{field.name}: missing")
@@ -273,6 +280,19 @@ class FieldMapping:
             invalid.mark(column.length == 0, f"{field.name}: empty")
             invalid.mark(column.length > MAX_KEY_BYTES, f"{field.name}: more than {MAX_KEY_BYTES:,} bytes")
         return column
+
+
+def _expand_exponents(cells: pa.Array) -> pa.Array:
+    """Return cells with 12000000 for 1.2E7, as Java writes it. Numbers that a double may have rounded stay as they are."""
+    characters = bytes_of(cells)
+    if not ((characters == ord("e")) | (characters == ord("E"))).any():
+        return cells
+    texts = cells.to_pylist()
+    for row in np.flatnonzero(mask_of(pc.match_substring_regex(cells, _SCIENTIFIC).fill_null(False))).tolist():
+        number = Decimal(texts[row].decode())
+        if abs(number) < MAX_EXACT_DOUBLE:
+            texts[row] = cell_text(number)
+    return pa.array(texts, cells.type)
 
 
 def _as_number(value: TypedTime) -> bytes:

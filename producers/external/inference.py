@@ -19,6 +19,7 @@ from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, ti
 from fluvial.producers.convert.values import hold_numbers
 from fluvial.producers.external.cells import RecordFormat, cell_text, is_object
 from fluvial.producers.external.conversion import Converter
+from fluvial.producers.external.fields import MAX_EXACT_DOUBLE
 from fluvial.producers.external.json_schemas import PAYLOAD, is_envelope
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
@@ -212,20 +213,31 @@ def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | No
     if may_be_time and _is_time(path, values, texts, notes):
         return "time"
     if is_numeric:
-        return _number_kind([value for value in values if _is_number(value)], words)
+        return _infer_number_kind(path, [value for value in values if _is_number(value)], notes)
     strings = [text.decode(errors="replace") for text in texts]
     is_quoted_measure = not words & _ID_WORDS and (words & _MEASURE_WORDS or any("." in text for text in strings))
     return "double" if is_quoted_measure and _most(hold_numbers([text], ()) for text in strings) else "string"
 
 
-def _number_kind(numbers: Sequence[Any], words: set[str]) -> Kind:
-    if words & _ID_WORDS:  # pandas writes ids as 14620.0
+def _infer_number_kind(path: str, numbers: Sequence[Any], notes: list[str]) -> Kind:
+    words = set(_words(path))
+    if any(map(_is_rounded_by_double, numbers)):
+        is_whole = all(cell_text(number).lstrip(b"-").isdigit() for number in numbers)
+        if not is_whole:
+            notes.append(f"{path!r} has more digits than a double: as a string, it would keep all of them")
+    elif words & _ID_WORDS:  # pandas writes ids as 14620.0
         is_whole = all(float(number).is_integer() for number in numbers if not isinstance(number, int))
     else:
         is_whole = all(isinstance(number, int) for number in numbers) and not words & _MEASURE_WORDS
     if not is_whole:
         return "double"
     return "long" if all(abs(number) < 2**63 for number in numbers) else "string"
+
+
+def _is_rounded_by_double(number: float | Decimal) -> bool:
+    if isinstance(number, Decimal):
+        return number.is_finite() and Decimal(str(float(number))) != number
+    return isinstance(number, int) and abs(number) > MAX_EXACT_DOUBLE
 
 
 def _is_time(path: str, values: Sequence[Any], texts: Sequence[bytes], notes: list[str]) -> bool:

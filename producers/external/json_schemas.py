@@ -88,9 +88,10 @@ def _decode(value: Any, node: Any, root: Any, depth: int) -> Any:
         return logical_type.decode(value)
     if isinstance(reference := node.get("$ref"), str) and reference.startswith("#"):
         return _decode(value, value_at(root, tuple(reference.split("/")[1:])), root, depth + 1)
-    # This is how a JSON Schema has an optional value.
-    branches = [branch for branch in _nodes(node.get("oneOf")) if branch.get("type") != "null"]
-    if len(branches) == 1:
+    # This is how a JSON Schema has an optional value, or a reference with a description.
+    choices = node.get("oneOf") or node.get("anyOf") or node.get("allOf")
+    branches = [branch for branch in _nodes(choices) if branch.get("type") != "null"]
+    if len(branches) == 1 and "properties" not in node:
         return _decode(value, branches[0], root, depth + 1)
     if isinstance(value, list):
         return [_decode(item, node.get("items"), root, depth + 1) for item in value]

@@ -11,6 +11,8 @@ from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any, Literal, Self
 
+import numpy as np
+
 from fluvial.producers.files.record_paths import Steps, resolve_path
 
 TimeKind = Literal["instant", "wall clock", "date", "time of day"]
@@ -70,8 +72,8 @@ class EncodedTime(int):
             return f"{'-' if micros < 0 else ''}{hours:02}{within_hour}"
         try:
             moment = _EPOCH + timedelta(microseconds=micros)
-        except OverflowError:  # as for PostgreSQL's values of these names
-            return "infinity" if micros > 0 else "-infinity"
+        except OverflowError:
+            return format_infinity(micros)
         if self.kind == "date":
             return moment.date().isoformat()
         return (moment.replace(tzinfo=UTC) if self.kind == "instant" else moment).isoformat()
@@ -126,6 +128,16 @@ def find_logical_type(node: Mapping[str, Any]) -> LogicalType | None:
     parameters = node.get("connect.parameters") or node.get("parameters")
     scale = parameters.get("scale") if isinstance(parameters, dict) else None
     return LogicalType(name, node.get("scale", 0) if scale is None else scale)
+
+
+def format_infinity(since_epoch: int) -> str:
+    """Return the text of a time outside the years 1 to 9999. PostgreSQL's values of these names are written as such times."""
+    return "infinity" if since_epoch > 0 else "-infinity"
+
+
+def widen_float(value: float) -> float:
+    """Return the shortest decimal number that a 32-bit float stands for: 21.3, and not 21.299999237060547."""
+    return float(str(np.float32(value)))
 
 
 def decode_decimal(unscaled: Any, scale: Any) -> Decimal:

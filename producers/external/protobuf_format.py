@@ -1,11 +1,10 @@
 """Protobuf values in Confluent's framing: a schema id, the position of the message's type in that schema, and the message."""
 
+import logging
 from collections.abc import Callable, Mapping
-from datetime import UTC
 from typing import Any
 from uuid import UUID
 
-from google.protobuf import json_format, message_factory
 from google.protobuf.message import DecodeError
 
 from fluvial.avro.decode_kernel import FRAME
@@ -13,30 +12,61 @@ from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
 from fluvial.avro.schema import UnknownSchemaError
 from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.errors import SchemaError
-from fluvial.producers.external.cells import DECODE, CompositeValue
-from fluvial.producers.external.logical_types import EncodedTime, decode_decimal
-from fluvial.producers.external.protobuf_schemas import compile_schema, require_compiler
+from fluvial.producers.external.cells import DECODE
+from fluvial.producers.external.protobuf_messages import MessageReader
+from fluvial.producers.external.protobuf_schemas import CompiledSchema, compile_schema, require_compiler
 from fluvial.transport.record_batches import header_values
+
+log = logging.getLogger(__name__)
 
 # Returns the text of a schema, and those of its imports by file name.
 ProtobufSchemas = Callable[[int | UUID], tuple[str, Mapping[str, str]]]
 
 _GUID_FRAME = 17
-_WRAPPERS = ("Double", "Float", "Int64", "UInt64", "Int32", "UInt32", "Bool", "String", "Bytes")
-# Messages that stand for one value.
-_SPECIAL: dict[str, Callable[[Any], Any]] = {
-    "google.protobuf.Timestamp": lambda message: message.ToDatetime(UTC),
-    "google.protobuf.Duration": lambda message: message.seconds + message.nanos / 1e9,
-    "confluent.type.Decimal": lambda message: decode_decimal(message.value, message.scale),
-    "google.type.Date": lambda m: CompositeValue(_fields(m), f"{m.year:04}-{m.month:02}-{m.day:02}"),
-    "google.type.TimeOfDay": lambda message: CompositeValue(_fields(message), _format_time_of_day(message)),
-    **{f"google.protobuf.{kind}Value": lambda message: message.value for kind in _WRAPPERS},
-    **{f"google.protobuf.{kind}": json_format.MessageToDict for kind in ("Struct", "Value", "ListValue")},
-}
+_BAD_INDEX = ("BadMessageIndex", "the bytes after the schema id name no message of that schema")
 
 
 class _BadValueError(Exception):
     """Its arguments are the type and the message of a record's error."""
+
+
+class _Writer:
+    """Reads the messages of one registered schema."""
+
+    def __init__(self, schema_id: int | UUID, schema: CompiledSchema) -> None:
+        self._schema_id = schema_id
+        self._schema = schema
+        self._types: dict[tuple[int, ...], list[str]] = {}
+        self._has_warned = False
+        try:
+            self._reader = MessageReader(schema)
+        except TypeError as e:
+            raise SchemaError(f"the package protobuf rejects it: {e}") from None
+
+    def read(self, indexes: tuple[int, ...], data: bytes) -> dict[str, Any]:
+        type_name = self._choose_type(indexes, data)
+        try:
+            return self._reader.read(type_name, data)
+        # A schema can declare a type of its own under a well-known name.
+        except (DecodeError, KeyError, TypeError, ValueError, RecursionError) as e:
+            raise _BadValueError("BadValue", f"not a valid {type_name}: {e}") from None
+
+    def _choose_type(self, indexes: tuple[int, ...], data: bytes) -> str:
+        names = self._types.get(indexes) or self._schema.find_types(indexes)
+        if not names:
+            raise _BadValueError(*_BAD_INDEX)
+        self._types[indexes] = names
+        if len(names) > 1:
+            names = [name for name in names if self._reader.fits(name, data)] or names
+        if len(names) > 1 and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "schema id %s: records are read as %s, but a serializer that counts the entries of maps, such as Python's, "
+                "means %s. If yours does, let it register the schema itself, without normalize.schemas",
+                self._schema_id,
+                *names,
+            )
+        return names[0]
 
 
 class ProtobufFormat:
@@ -50,8 +80,8 @@ class ProtobufFormat:
         """
         require_compiler()
         self._schemas = schemas
-        # The file descriptor of each schema, or why it has none.
-        self._files: dict[int | UUID, Any] = {}
+        # The reader of each schema, or why it has none.
+        self._writers: dict[int | UUID, _Writer | str] = {}
 
     def decode(self, records: RecordColumns) -> tuple[list[Any], list[RowError]]:
         """Return a dict for each record, and the errors.
@@ -74,39 +104,34 @@ class ProtobufFormat:
         at = _GUID_FRAME if value[:1] == b"\1" else FRAME
         if (schema_id := schema_id_of(value[:at])) is None:
             raise _BadValueError("NotFramed", "the value does not begin with a 0 byte and a schema id")
-        descriptor, at = _find_type(self._load_file(schema_id), value, at)
-        try:
-            return _fields(message_factory.GetMessageClass(descriptor).FromString(value[at:]))
-        except (DecodeError, ValueError, ArithmeticError, RecursionError) as e:
-            raise _BadValueError("BadValue", f"not a valid {descriptor.full_name}: {e}") from None
+        writer = self._load_writer(schema_id)
+        indexes, at = _read_indexes(value, at)
+        return writer.read(indexes, value[at:])
 
-    def _load_file(self, schema_id: int | UUID) -> Any:
-        if schema_id not in self._files:
+    def _load_writer(self, schema_id: int | UUID) -> _Writer:
+        if schema_id not in self._writers:
             try:
-                self._files[schema_id] = compile_schema(*self._schemas(schema_id))
+                self._writers[schema_id] = _Writer(schema_id, compile_schema(*self._schemas(schema_id)))
             except UnknownSchemaError as e:  # not kept: it may be registered later
                 raise _BadValueError("UnknownSchema", str(e)) from None
             except SchemaError as e:
-                self._files[schema_id] = f"schema id {schema_id}: {e}"
-        if isinstance(file := self._files[schema_id], str):
-            raise _BadValueError("UnsupportedSchema", file)
-        return file
+                self._writers[schema_id] = f"schema id {schema_id}: {e}"
+        if isinstance(writer := self._writers[schema_id], str):
+            raise _BadValueError("UnsupportedSchema", writer)
+        return writer
 
 
-def _find_type(file: Any, value: bytes, at: int) -> tuple[Any, int]:
-    """Return the type that the indexes at a position name, and the position after them. No indexes name the first type."""
+def _read_indexes(value: bytes, at: int) -> tuple[tuple[int, ...], int]:
+    """Return the message indexes at a position, and the position after them. An empty list names the first type."""
+    indexes = []
     try:
         count, at = _read_index(value, at)
-        index, at = _read_index(value, at) if count else (0, at)
-        descriptor = list(file.message_types_by_name.values())[index]
-        for _ in range(count - 1):
+        for _ in range(count):
             index, at = _read_index(value, at)
-            descriptor = descriptor.nested_types[index]
+            indexes.append(index)
     except IndexError:
-        raise _BadValueError(
-            "BadMessageIndex", "the bytes after the schema id name no message of that schema"
-        ) from None
-    return descriptor, at
+        raise _BadValueError(*_BAD_INDEX) from None
+    return tuple(indexes) or (0,), at
 
 
 def _read_index(value: bytes, at: int) -> tuple[int, int]:
@@ -120,39 +145,3 @@ def _read_index(value: bytes, at: int) -> tuple[int, int]:
         if value[at - 1] < 0x80:
             break
     raise IndexError
-
-
-def _fields(message: Any) -> dict[str, Any]:
-    """Return all fields. One that is not set is null, unless Protobuf cannot tell that from its default."""
-    document = {}
-    for field in message.DESCRIPTOR.fields:
-        value = getattr(message, field.name)
-        if field.has_presence:
-            is_given = message.HasField(field.name) or field.has_default_value
-            document[field.name] = _plain(field, value) if is_given else None
-        elif isinstance(value, Mapping):
-            item_field = field.message_type.fields_by_name["value"]
-            document[field.name] = {str(key): _plain(item_field, item) for key, item in value.items()}
-        elif isinstance(value, str | bytes | int | float):
-            document[field.name] = _plain(field, value)
-        else:
-            document[field.name] = [_plain(field, item) for item in value]
-    return document
-
-
-def _format_time_of_day(message: Any) -> str:
-    seconds = 3_600 * message.hours + 60 * message.minutes + message.seconds
-    return EncodedTime(seconds * 10**9 + message.nanos, "time of day", 1).isoformat()
-
-
-def _plain(field: Any, value: Any) -> Any:
-    if field.message_type is not None:
-        # Connect's converter declares this message again in each schema, under that schema's package.
-        if field.message_type.name == "VariableScaleDecimal":
-            parts = _fields(value)
-            return decode_decimal(parts.get("value"), parts.get("scale"))
-        convert = _SPECIAL.get(field.message_type.full_name)
-        return _fields(value) if convert is None else convert(value)
-    if field.enum_type is not None and value in field.enum_type.values_by_number:
-        return field.enum_type.values_by_number[value].name
-    return value

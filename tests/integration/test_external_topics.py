@@ -21,7 +21,6 @@ from fluvial.cassandra import connected
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
 from fluvial.producers.external import copier
-from fluvial.producers.external.protobuf_schemas import compile_schema
 from fluvial.run.external import open_copiers
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
@@ -32,6 +31,7 @@ from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.external import NOON_MS
 from support.other_systems import CopyDeployment, SourceTopic, copy_deployment, source_topic
+from support.protobuf import compile_file
 from support.real_data import invoice_lines
 
 pytestmark = pytest.mark.integration
@@ -186,9 +186,7 @@ async def test_protobuf_with_references_and_records_that_were_deleted_unread(
     order = (
         'syntax = "proto3"; package shop; import "meta.proto"; message Order { string id = 1; common.Meta meta = 2; }'
     )
-    message = message_factory.GetMessageClass(
-        compile_schema(order, {"meta.proto": meta}).message_types_by_name["Order"]
-    )
+    message = message_factory.GetMessageClass(compile_file(order, {"meta.proto": meta}).message_types_by_name["Order"])
     with source_topic(cluster_settings.kafka, 1) as source:
         with SchemaRegistryClient({"url": cluster_settings.registry.url}) as registry:
             registry.register_schema(f"{source.name}-meta", Schema(meta, "PROTOBUF"))

@@ -19,8 +19,8 @@ from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.progress import CopyCounts
 from fluvial.producers.external.protobuf_format import ProtobufFormat
-from fluvial.producers.external.protobuf_schemas import compile_schema
 from support.external import NOON, NOON_MS, TIME, convert, schema_with, source_records
+from support.protobuf import compile_file
 
 CONNECT = "org.apache.kafka.connect.data."
 DEBEZIUM = "io.debezium.time."
@@ -167,7 +167,7 @@ def test_protobuf_has_messages_for_some_types_and_needs_a_declaration_for_others
       message VariableScaleDecimal { int32 scale = 1; bytes value = 2; }
       google.type.Date day = 1; google.type.TimeOfDay time = 2; VariableScaleDecimal price = 3; int64 sold = 4;
     }"""
-    sale = message_factory.GetMessageClass(compile_schema(schema, {}).message_types_by_name["Sale"])(
+    sale = message_factory.GetMessageClass(compile_file(schema, {}).message_types_by_name["Sale"])(
         day={"year": 2026, "month": 3, "day": 1}, time={"hours": 12}, price={"scale": 1, "value": b"\x0f"}, sold=NOON_MS
     )
     options = {"format": "protobuf", "time_zone": "Asia/Shanghai"}

@@ -16,9 +16,9 @@ from fluvial import External
 from fluvial.avro.schema import StaticSchemas, UnknownSchemaError, frame
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
-from fluvial.producers.external.protobuf_schemas import compile_schema
 from fluvial.transport.messages import PlainRecord
 from support.external import NOON, NOON_MS, convert, schema_with
+from support.protobuf import compile_file
 
 AMOUNT = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
 WRITER = {
@@ -89,7 +89,7 @@ def test_nested_avro_with_logical_types_is_converted() -> None:
 
 @pytest.fixture(scope="module")
 def orders_file() -> Any:
-    return compile_schema(ORDERS, IMPORTS)
+    return compile_file(ORDERS, IMPORTS)
 
 
 def serialize(descriptor: Any, **fields: Any) -> bytes:
@@ -129,5 +129,5 @@ def test_protobuf_messages_of_any_type_are_converted(orders_file: Any) -> None:
 
 @pytest.mark.slow
 def test_a_schema_may_be_registered_as_a_descriptor(orders_file: Any) -> None:
-    compiled = compile_schema(base64.b64encode(orders_file.serialized_pb).decode(), IMPORTS)
+    compiled = compile_file(base64.b64encode(orders_file.serialized_pb).decode(), IMPORTS)
     assert list(compiled.message_types_by_name) == ["Order", "Another"]
