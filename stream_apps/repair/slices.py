@@ -201,7 +201,8 @@ class SliceReader:
 
     def _deleted(self, ranges: Table) -> Table:
         """Return the slices or blanks that have deleted offsets. With the log from 50 on, 0 to 80 is returned as 0 to 50."""
-        ranges, is_whole = ranges.copy(), np.zeros(len(ranges), np.bool_)
+        ranges = ranges.copy()
+        is_whole = np.zeros(len(ranges), np.bool_)
         for first, after in self._available:
             is_whole |= (ranges["begin"] >= first) & (ranges["end"] <= after)
             ranges["end"][(ranges["end"] > first) & (ranges["end"] <= after)] = first

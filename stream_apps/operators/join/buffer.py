@@ -114,6 +114,7 @@ class EventBuffer:
                 self._chunks.append(self._new_chunk(take_events(events, rows[at : at + CHUNK_EVENTS])))
 
     def _new_chunk(self, events: Columns) -> _Chunk:
-        events, times = compact(events), values_of(events, self._event_time)
+        times = values_of(events, self._event_time)
+        events = compact(events)
         size_bytes = sum(array.nbytes for array in store_columns(events).values())
         return _Chunk(events, len(times), int(times.min()), int(times.max()), size_bytes)

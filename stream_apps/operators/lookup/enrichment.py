@@ -55,8 +55,8 @@ class Lookups:
         """Return the table of each lookup that a pipeline joins."""
         return tuple(self.tables.get(lookup.name) or LookupTable(lookup) for lookup in pipeline.join)
 
-    def newest_join(self, pipeline: PlannedPipeline) -> "Enrichment":
-        """Return the join with all versions that have been read."""
+    def newest_enrichment(self, pipeline: PlannedPipeline) -> "Enrichment":
+        """Return the enrichment with all versions that have been read."""
         tables = self.tables_of(pipeline)
         return Enrichment(pipeline, tables, tuple(table.end for table in tables))
 
@@ -66,7 +66,7 @@ NO_LOOKUPS = Lookups()
 
 @dataclass(frozen=True, slots=True)
 class Enrichment:
-    """The join of a pipeline with each of its lookups at a fixed position."""
+    """Adds the fields of a pipeline's lookups to events, each lookup at a fixed position."""
 
     pipeline: PlannedPipeline
     tables: tuple[LookupTable, ...]

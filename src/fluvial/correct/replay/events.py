@@ -30,10 +30,10 @@ class PartitionReader:
         upstream_partitions: int,
         erased: ErasedOffsets = NOTHING_ERASED,
         generation: int = 0,
-        join: Enrichment | None = None,
+        enrichment: Enrichment | None = None,
     ) -> None:
-        """``generation`` is that of the pipeline's workers, and ``join`` has its lookups."""
-        self._join = join
+        """``generation`` is that of the pipeline's workers, and ``enrichment`` has its lookups."""
+        self._enrichment = enrichment
         self._plan = plan
         self._erased = erased
         self._decoder = decoder
@@ -74,7 +74,9 @@ class PartitionReader:
                 self._plan.pipeline, self._corrections, generation=self._generation, upstream_partitions=upstream
             )
         self._last_offset = int(records.offset[-1])
-        batch, rejections = self._selection.apply(records, batch if self._join is None else self._join.apply(batch))
+        batch, rejections = self._selection.apply(
+            records, batch if self._enrichment is None else self._enrichment.apply(batch)
+        )
         self.invalid_records += len(errors) + sum(len(rejection.offsets) for rejection in rejections)
         return batch if self.versions is None else self.versions.filter_superseded(batch)
 

@@ -10,17 +10,17 @@ from fluvial.stream_apps.operators.lookup.enrichment import Enrichment, mark_rec
 from fluvial.transport.publisher import Publisher
 
 
-async def load_join(kafka: KafkaSettings, schemas: SchemaSource, plan: ReplayPlan) -> Enrichment:
-    """Return the join of a replay. Call it after the ends of its partitions are fixed: it must know what their marks name.
+async def load_enrichment(kafka: KafkaSettings, schemas: SchemaSource, plan: ReplayPlan) -> Enrichment:
+    """Return the enrichment of a replay. Call it after the ends of its partitions are fixed: it must know what their marks name.
 
     Raises:
         ProvisioningError, TransportError: a topic is missing, or a server does not answer.
     """
     lookups = await asyncio.to_thread(load_lookups, kafka, schemas, [plan.pipeline])
-    return lookups.newest_join(plan.pipeline)
+    return lookups.newest_enrichment(plan.pipeline)
 
 
-async def mark_positions(kafka: KafkaSettings, plan: ReplayPlan, join: Enrichment) -> None:
+async def mark_positions(kafka: KafkaSettings, plan: ReplayPlan, enrichment: Enrichment) -> None:
     """Mark the positions of a replay, so that workers know which keys its rows have when further versions change them.
 
     Raises:
@@ -28,7 +28,7 @@ async def mark_positions(kafka: KafkaSettings, plan: ReplayPlan, join: Enrichmen
     """
     marks = [
         mark_record(plan.topic, partition, table, position)
-        for table, position in zip(join.tables, join.positions, strict=True)
+        for table, position in zip(enrichment.tables, enrichment.positions, strict=True)
         for partition in plan.stretches
     ]
     if marks:

@@ -17,7 +17,7 @@ from fluvial.correct.replay.cascade import Cascade, new_encoder
 from fluvial.correct.replay.drivers.task import ReplayCounts
 from fluvial.correct.replay.events import PartitionReader
 from fluvial.correct.replay.groups import new_drivers, partition_groups
-from fluvial.correct.replay.lookups import load_join, mark_positions
+from fluvial.correct.replay.lookups import load_enrichment, mark_positions
 from fluvial.correct.replay.passes import LogPasses, ReadProgress
 from fluvial.correct.replay.plan import (
     ReplayPlan,
@@ -145,10 +145,10 @@ class ReplayRun:
                     record = await asyncio.to_thread(records.update, replace(newer, generation=record.generation))
                 scan = asyncio.create_task(self._scan(session, table, plan.span, record, spool, is_dry=dry))
                 stack.push_async_callback(_cancel, scan)
-                join = await load_join(settings.kafka, registry, plan)
+                enrichment = await load_enrichment(settings.kafka, registry, plan)
                 if not dry and not self._side:
-                    await mark_positions(settings.kafka, plan, join)
-                await self._read(plan, record, source, registry, spool, join)
+                    await mark_positions(settings.kafka, plan, enrichment)
+                await self._read(plan, record, source, registry, spool, enrichment)
             except ReplayError:
                 if not dry and not record.finished:  # there is nothing to resume
                     await asyncio.to_thread(records.update, replace(record, status=REFUSED))
@@ -228,7 +228,7 @@ class ReplayRun:
         source: LogSource,
         registry: Registry,
         spool: RowSpool,
-        join: Enrichment,
+        enrichment: Enrichment,
     ) -> None:
         settings = self._settings
         upstream = plan.topic.upstream
@@ -259,7 +259,7 @@ class ReplayRun:
 
             readers = {
                 partition: PartitionReader(
-                    plan, decoder, settings.worker, upstream_partitions, erased, record.worker_generation, join
+                    plan, decoder, settings.worker, upstream_partitions, erased, record.worker_generation, enrichment
                 )
                 for partition in group
             }

@@ -105,8 +105,9 @@ def find_reach(
     """Return the reach of entries, from the rows and events that a recomputation has found around them."""
     window, keys = pipeline.window, entries["key"]
     first, last = entries["first"], np.maximum(entries["last"], entries["reach"])
+    gap_ms = window.merge_gap_ms if window.is_merging else 0
     # An event at the very end of a session still inclusive_end it.
-    gap_ms, inclusive_end = (window.merge_gap_ms, 1) if window.is_merging else (0, 0)
+    inclusive_end = int(window.is_merging)
 
     def end_through(times: I64) -> I64:
         if not gap_ms:
