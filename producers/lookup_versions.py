@@ -12,7 +12,7 @@ from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.engine.hashing import joined
 from fluvial.engine.keys import as_key_text
 from fluvial.plan.graph import Catalog
-from fluvial.plan.lookup_plans import version_schema
+from fluvial.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, pseudonym_keys
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.rejections import InvalidRows

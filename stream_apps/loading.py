@@ -15,6 +15,7 @@ from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.errors import FluvialError, PipelineError, SettingsError
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.record_keys import IsDeployed
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
@@ -97,7 +98,7 @@ def _is_same(one: Declaration, other: Declaration) -> bool:
     )
 
 
-def _has_user_code(pipeline: Pipeline) -> bool:
+def _has_user_code(pipeline: PlannedPipeline) -> bool:
     selection = pipeline.rekey.selection if pipeline.rekey and pipeline.rekey.selection else pipeline
     has_functions = selection.where is not None or bool(selection.computed or selection.filters)
     return has_functions or not all(part.is_built_in for part in pipeline.named_aggregates.parts())

@@ -9,7 +9,7 @@ from fluvial.avro.schema import SchemaSource
 from fluvial.columnar.records import Column, Spans
 from fluvial.declare.lookups import VALID_FROM, Lookup
 from fluvial.plan.graph import Catalog
-from fluvial.plan.lookup_plans import version_schema
+from fluvial.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import CachedSchemas, EventValidator, ValidatedBatch

@@ -2,7 +2,7 @@
 
 import math
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -18,8 +18,6 @@ ALERT = "fluvial.Alert"
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_DAYS = 366
-# The Avro types of the columns that rules can read.
-_NUMBERS = ("long", "double", ["null", "int"], ["null", "long"], ["null", "double"])
 _COUNTS_ROWS = (
     "raise_after and clear_after are numbers of rows, however far apart these are. For a condition that lasts some time, "
     "set a Threshold on an aggregate that measures it (docs/aggregates.md#events-in-order)"
@@ -168,37 +166,46 @@ class AlertRule(metaclass=CheckedArguments):
             PipelineError: it is not.
         """
         self._check_types()
-        c = self.condition
+        condition = self.condition
         if not _NAME.fullmatch(self.name):
             self._refuse("a name has up to 64 lower-case letters, digits, dots, hyphens and underscores")
         if self.raise_after < 1 or self.clear_after < 1:
             self._refuse("raise_after and clear_after must be at least 1")
         if self.since is not None and self.since.tzinfo is None:
             self._refuse("since needs a time zone")
-        if isinstance(c, Silence):
+        if isinstance(condition, Silence):
             if self.column or (self.raise_after, self.clear_after) != (1, 1):
                 self._refuse("a silence rule has no column, raise_after or clear_after")
-            if c.after_ms <= 0:
+            if condition.after_ms <= 0:
                 self._refuse("after_ms must be positive")
             return
         if not self.column:
             self._refuse("no column")
-        if isinstance(c, ZScore):
-            if not 1 <= c.days <= MAX_DAYS or c.at_least < 2:
+        if isinstance(condition, ZScore):
+            if not 1 <= condition.days <= MAX_DAYS or condition.at_least < 2:
                 self._refuse(f"days must be 1 to {MAX_DAYS}, and at_least 2 or more")
-            if not (c.beyond > 0 and c.min_stddev > 0 and math.isfinite(c.beyond) and math.isfinite(c.min_stddev)):
+            if not (
+                condition.beyond > 0
+                and condition.min_stddev > 0
+                and math.isfinite(condition.beyond)
+                and math.isfinite(condition.min_stddev)
+            ):
                 self._refuse("beyond and min_stddev must be positive")
-            if not 0 <= c.margin <= c.beyond:
+            if not 0 <= condition.margin <= condition.beyond:
                 self._refuse("the margin must lie between 0 and beyond")
             return
-        bounds = [b for b in (c.above, c.below) if b is not None]
-        if not bounds or not all(math.isfinite(b) for b in bounds):
+        bounds = [bound for bound in (condition.above, condition.below) if bound is not None]
+        if not bounds or not all(math.isfinite(bound) for bound in bounds):
             self._refuse("give a finite bound: above, below or both")
-        if not (c.margin >= 0 and math.isfinite(c.margin)):
+        if not (condition.margin >= 0 and math.isfinite(condition.margin)):
             self._refuse("the margin must not be negative")
-        if c.above is not None and c.below is not None and c.below + c.margin > c.above - c.margin:
-            self._refuse(f"no value is clear of both above {c.above} and below {c.below}")
-        if isinstance(c, RateOfChange) and (c.per_ms <= 0 or c.within_ms < 0):
+        if (
+            condition.above is not None
+            and condition.below is not None
+            and condition.below + condition.margin > condition.above - condition.margin
+        ):
+            self._refuse(f"no value is clear of both above {condition.above} and below {condition.below}")
+        if isinstance(condition, RateOfChange) and (condition.per_ms <= 0 or condition.within_ms < 0):
             self._refuse("per_ms must be positive and within_ms not negative")
 
     def _check_types(self) -> None:
@@ -213,34 +220,3 @@ class AlertRule(metaclass=CheckedArguments):
 
     def _refuse(self, what: str) -> None:
         raise PipelineError(f"alert rule {self.name!r}: {what}", hint="correct its declaration")
-
-
-def check_rules(rules: Iterable[AlertRule], rows: Mapping[str, tuple[tuple[str, ...], Mapping[str, Any]]]) -> None:
-    """Check rules against the pipelines: ``rows`` has each pipeline's key fields and the Avro schema of its rows, by name.
-
-    Raises:
-        PipelineError: two rules have the same name, a pipeline or key field is unknown, or a column is not numeric.
-    """
-    names = set[str]()
-    for rule in rules:
-        if rule.name in names:
-            raise PipelineError(f"two alert rules are named {rule.name!r}", hint="rename one")
-        names.add(rule.name)
-        if rule.pipeline not in rows:
-            raise PipelineError(
-                f"alert rule {rule.name!r}: unknown pipeline {rule.pipeline!r}",
-                hint=f"declared pipelines: {', '.join(sorted(rows))}",
-            )
-        key, schema = rows[rule.pipeline]
-        for field, _ in rule.where:
-            if field not in key:
-                raise PipelineError(
-                    f"alert rule {rule.name!r}: {field!r} is not a key field of {rule.pipeline}",
-                    hint=f"its key fields: {', '.join(key)}",
-                )
-        numbers = [f["name"] for f in schema["fields"] if f["type"] in _NUMBERS and f["name"] != "source_offset"]
-        if rule.column and rule.column not in numbers:
-            raise PipelineError(
-                f"alert rule {rule.name!r}: {rule.pipeline} has no numeric column {rule.column!r}",
-                hint=f"its numeric columns: {', '.join(numbers)}",
-            )

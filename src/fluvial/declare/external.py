@@ -13,9 +13,15 @@ TimeUnit = Literal["auto", "s", "ms", "us", "ns"]
 Start = Literal["earliest", "latest"]
 
 # Paths of what a record has besides its value.
-KEY, TIMESTAMP, PARTITION, OFFSET, HEADERS = "$key", "$timestamp", "$partition", "$offset", "$headers."
+KEY = "$key"
+TIMESTAMP = "$timestamp"
+PARTITION = "$partition"
+OFFSET = "$offset"
+HEADERS = "$headers."
 # The fields that ``values`` sets.
-METRIC, VALUE, UNIT = "metric", "value", "unit"
+METRIC = "metric"
+VALUE = "value"
+UNIT = "unit"
 
 _TOPIC = re.compile(r"[A-Za-z0-9._-]{1,249}")
 _PLACEHOLDER = re.compile(r"\{([^{}]+)\}")

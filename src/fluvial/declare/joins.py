@@ -1,10 +1,9 @@
-"""Declarations of joins of two streams, and the schemas that follow from them."""
+"""Declarations of joins of two streams."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.durations import DAY_MS, Duration, convert_durations, format_duration
 from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.errors import PipelineError
@@ -12,7 +11,8 @@ from fluvial.parsing.arguments import CheckedArguments
 
 JOIN_SUFFIX = ".join"
 RIGHT_PREFIX = "right_"
-MATCHED, MATCHES = "matched", "matches"
+MATCHED = "matched"
+MATCHES = "matches"
 # In copies of right events: the hash of the event's identity; null if it has none.
 UPSTREAM_IDENTITY_HASH = "upstream_identity"
 # A worker keeps the events of the interval in memory.
@@ -93,90 +93,3 @@ def _pairs_of(on: Any, what: str) -> tuple[tuple[str, str], ...]:
     if not pairs:
         raise PipelineError(f"{what}: on is empty", hint='name the fields that must be equal, such as on="order_id"')
     return pairs
-
-
-@dataclass(frozen=True, slots=True)
-class JoinSide:
-    """One side of a planned join.
-
-    Attributes:
-        topic: the full name of its topic.
-        event_time: the field with the time of its events.
-        on: the fields that are compared.
-        fields: the other fields that are copied. A field that the schema gains is one that the pipeline does not read.
-    """
-
-    topic: str
-    event_time: str
-    on: tuple[str, ...]
-    fields: tuple[str, ...] = field(metadata=NO_EFFECT_ON_STATE)
-
-
-@dataclass(frozen=True, slots=True)
-class PlannedJoin:
-    """A join as workers run it. Both sides are copied to one topic, whose record key is the ``on`` fields.
-
-    There, the ``on`` fields and the time of both sides have their names in ``left``. The other fields of ``right`` have a prefix.
-
-    Attributes:
-        left: see `JoinSide`.
-        right: see `JoinSide`.
-        within_ms: how far the interval reaches into the future.
-        lateness_ms: how long a left event waits after its interval.
-        identity_scope: the fields that are equal in repeated right events, besides one of ``identity``.
-        identity: the fields of which the first that is not null completes their identity.
-        identity_has_time: whether the time belongs to it.
-        before_ms: how far the interval reaches into the past.
-    """
-
-    left: JoinSide
-    right: JoinSide
-    within_ms: int
-    lateness_ms: int
-    identity_scope: tuple[str, ...]
-    identity: tuple[str, ...]
-    identity_has_time: bool
-    before_ms: int = 0
-
-    @property
-    def interval_ms(self) -> int:
-        """The length of the interval."""
-        return self.before_ms + self.within_ms
-
-    @property
-    def topics(self) -> tuple[str, str]:
-        """The left and the right topic."""
-        return self.left.topic, self.right.topic
-
-    @property
-    def delay_ms(self) -> int:
-        """By how much the time of both topics must have passed that of a left event before it is joined."""
-        return self.within_ms + self.lateness_ms
-
-    @property
-    def left_names(self) -> tuple[str, ...]:
-        """The fields of a joined event that are those of the left event."""
-        return tuple(dict.fromkeys((*self.left.on, self.left.event_time, *self.left.fields)))
-
-    @property
-    def right_names(self) -> dict[str, str]:
-        """For each field of the right event that a joined event has, its name in the copies."""
-        names = {name: RIGHT_PREFIX + name for name in self.right.fields}
-        return names | {
-            self.right.event_time: self.left.event_time,
-            **dict(zip(self.right.on, self.left.on, strict=True)),
-        }
-
-    def describe(self) -> str:
-        """Return the join in words."""
-        pairs = zip(self.left.on, self.right.on, strict=True)
-        on = ", ".join(left if left == right else f"{left} = {right}" for left, right in pairs)
-        return (
-            f"{self.left.topic} with {self.right.topic} on {on} {self.describe_interval()}, "
-            f"lateness {format_duration(self.lateness_ms)}"
-        )
-
-    def describe_interval(self) -> str:
-        """Return the interval in words."""
-        before = f" or {format_duration(self.before_ms)} before" if self.before_ms else ""
-        return f"within {format_duration(self.within_ms)}{before}"

@@ -12,7 +12,10 @@ from fluvial.parsing.arguments import CheckedArguments, invalid_argument
 
 LookupType = Literal["string", "long", "double", "boolean"]
 
-VALID_FROM, VALID_TO, DELETED, STORED_AT = "valid_from", "valid_to", "deleted", "stored_at"
+VALID_FROM = "valid_from"
+VALID_TO = "valid_to"
+DELETED = "deleted"
+STORED_AT = "stored_at"
 TOPIC_PREFIX = "fluvial.lookup."
 
 # Valid in SQL, as the name of an Avro record, and in that of a topic.

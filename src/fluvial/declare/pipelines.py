@@ -1,10 +1,10 @@
 """Declarations of pipelines: source, key, window, aggregates and table. Frozen data that only checks itself.
 
-What depends on schemas or on other declarations is decided and checked in `fluvial.plan.graph`.
+What depends on schemas or on other declarations is decided by `fluvial.plan.planner`, and kept in `fluvial.plan.planned`.
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import InitVar, dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
@@ -15,10 +15,10 @@ from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import DEFAULT_TRUE, NO_EFFECT_ON_STATE, DefaultInt, DefaultStr, DefaultTuple, is_default
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, convert_durations
 from fluvial.declare.functions import FIELD_NAME, Computed, EventFunction
-from fluvial.declare.joins import Join, PlannedJoin
+from fluvial.declare.joins import Join
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
-from fluvial.declare.topics import REPARTITION_SUFFIX, Names, Topic, field_names
+from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.declare.windows import Window
 from fluvial.errors import PipelineError
 from fluvial.parsing.arguments import CheckedArguments, require_type
@@ -57,11 +57,7 @@ class Rekey(metaclass=CheckedArguments):
         explode: a list field; each distinct item becomes a record.
         explode_as: the field of that item.
         announce_ms: the steps in which events advance the time that an upstream partition announces.
-        selection: set by the planner: the pipeline whose list, filter and computed fields apply before copying.
         origin: the declaration that ``source`` names.
-        row_key: set by the planner: the key of the pipeline whose rows it copies; ``()`` for joined events.
-        join: set by the planner: ``source`` has both sides of this join, and the joined events are copied.
-        preview_ms: set by the planner: within this time, its reader has the events of open windows too; 0: it has not.
     """
 
     source: str
@@ -72,11 +68,12 @@ class Rekey(metaclass=CheckedArguments):
     explode: str | None = None
     explode_as: str | None = None
     announce_ms: int = 10 * SECOND_MS
-    selection: "Pipeline | None" = field(default=None, repr=False)
+    # The `InitVar` arguments keep the signature of version 0.2. Only `PlannedRekey` stores them.
+    selection: InitVar[object] = None
     origin: "Topic | Pipeline | None" = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
-    row_key: tuple[str, ...] | None = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
-    join: PlannedJoin | None = field(default=None, repr=False)
-    preview_ms: int = field(default=0, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
+    row_key: InitVar[object] = None
+    join: InitVar[object] = None
+    preview_ms: InitVar[object] = 0
 
     if TYPE_CHECKING:
 
@@ -90,14 +87,9 @@ class Rekey(metaclass=CheckedArguments):
             explode: str | None = None,
             explode_as: str | None = None,
             announce_ms: Duration = ...,
-            selection: "Pipeline | None" = None,
-            origin: "Topic | Pipeline | None" = None,
-            row_key: tuple[str, ...] | None = None,
-            join: PlannedJoin | None = None,
-            preview_ms: int = 0,
         ) -> None: ...
 
-    def __post_init__(self) -> None:
+    def __post_init__(self, *derived: object) -> None:
         """Check the declaration.
 
         Raises:
@@ -105,28 +97,17 @@ class Rekey(metaclass=CheckedArguments):
         """
         require_type(self, ("topic", "event"), str, "give one name")
         require_type(self, ("explode", "explode_as"), str | None, "give the name of one field")
-        require_type(self, ("selection",), Pipeline | None, _SET_BY_PLANNER)
-        require_type(self, ("row_key",), tuple | None, _SET_BY_PLANNER)
-        require_type(self, ("join",), PlannedJoin | None, _SET_BY_PLANNER)
-        require_type(self, ("preview_ms",), int, _SET_BY_PLANNER)
         what = f"rekeyed topic {self.topic}"
+        if derived:
+            selection, _row_key, join, preview_ms = derived
+            if selection or join or preview_ms:
+                raise PipelineError(f"{what}: the planner derives selection, join and preview_ms", hint="remove them")
         _name_source(self, what)
         convert_durations(self, "announce_ms")
         for name in ("fields", "key"):
             object.__setattr__(self, name, field_names(getattr(self, name), f"{what}: {name}"))
         if self.announce_ms <= 0:
             raise PipelineError(f"{what}: announce_ms must be positive", hint="correct its declaration")
-
-    @property
-    def event_time(self) -> str:
-        """The field with the time of its copies, once it is planned."""
-        return self.origin.event_time if isinstance(self.origin, Topic) else "window_start"
-
-    @property
-    def join_input(self) -> "Rekey":
-        """What writes its source, if it has a ``join``. Its ``fields`` are those of neither side."""
-        assert self.join is not None
-        return replace(self, topic=self.source, fields=(), key=self.join.left.on, row_key=None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,11 +138,8 @@ class Pipeline(metaclass=CheckedArguments):
         upstream: the `Rekey` that writes ``source``, if that is a rekeyed topic.
         where: returns which events count.
         computed: additional fields of these events.
-        topic_prefix: set by the planner, from ``kafka.topic_prefix``.
         explode: a list field: each item becomes an event, in which this field is the item.
         origin: the declaration that ``source`` names.
-        identity_scope: set by the planner: fields besides ``key`` and ``identity`` that are equal in repeated events.
-        integer_keys: set by the planner: the key fields that are integers.
         identity_ms: how far before its newest event, beyond the lateness, a window remembers identities; older events are
             late. 0: without a limit.
         late: with "repair", late events and corrected upstream rows change its rows; with "drop", they do not.
@@ -189,13 +167,14 @@ class Pipeline(metaclass=CheckedArguments):
     upstream: tuple[Rekey, ...] = field(default=(), metadata=NO_EFFECT_ON_STATE)
     where: EventFunction | None = field(default=None, repr=False)
     computed: tuple[Computed, ...] = field(default=(), repr=False)
+    # `topic_prefix`, `identity_scope` and `integer_keys` keep the signature of version 0.2: see `PlannedPipeline`.
     topic_prefix: str = field(default="", repr=False, metadata=NO_EFFECT_ON_STATE)
     explode: str | None = None
     origin: "Topic | Pipeline | Join | None" = field(
         default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE
     )
     identity_scope: tuple[str, ...] = field(default=(), repr=False)
-    integer_keys: tuple[str, ...] = field(default=(), repr=False)
+    integer_keys: InitVar[object] = ()
     identity_ms: int = 0
     late: Literal["repair", "drop"] = field(default="repair", repr=False, metadata=NO_EFFECT_ON_STATE)
     join: tuple[Lookup, ...] = field(default=(), repr=False)
@@ -254,59 +233,6 @@ class Pipeline(metaclass=CheckedArguments):
         return name if name.startswith(self.topic_prefix) else self.topic_prefix + name
 
     @property
-    def repartition_topic(self) -> str:
-        """The topic to which the planner copies its events, if they need another key."""
-        return self.result_topic + REPARTITION_SUFFIX
-
-    @property
-    def rekey(self) -> Rekey | None:
-        """What writes its source, if that is a rekeyed topic."""
-        return next((rekey for rekey in self.upstream if rekey.topic == self.source), None)
-
-    @property
-    def is_repartitioned(self) -> bool:
-        """Whether it reads a topic that the planner has created for it."""
-        return self.rekey is not None and self.rekey.selection is not None
-
-    @property
-    def stream_join(self) -> PlannedJoin | None:
-        """The join whose events it reads, once it is planned."""
-        return self.rekey.join if self.rekey is not None else None
-
-    @property
-    def copy_topics(self) -> tuple[str, ...]:
-        """The topics that the planner has created for it, in the order in which events pass them."""
-        if self.rekey is None or not self.is_repartitioned:
-            return ()
-        return (self.rekey.source, self.source) if self.rekey.join else (self.source,)
-
-    @property
-    def disorder_ms(self) -> int:
-        """How much older than the newest event of its open window a reading may be without being late; 0: no limit.
-
-        Ordered aggregates keep the readings of that time, so long windows need a limit (R64).
-        """
-        window = self.window
-        is_long = window.is_tiled and window.step_ms > 2 * DAY_MS
-        return DAY_MS + self.lateness_ms if is_long and self.named_aggregates.ordered() else 0
-
-    @property
-    def reads_rows(self) -> bool:
-        """Whether its events have versions (R95): they are the rows of another pipeline, or joined events."""
-        return self.rekey is not None and self.rekey.row_key is not None
-
-    @property
-    def is_repaired(self) -> bool:
-        """Whether its rows are recomputed after late events. With `Latest`, no event is late."""
-        return self.late == "repair" and self.window.is_repairable
-
-    @property
-    def filters(self) -> dict[str, EventFunction]:
-        """The filters of aggregates that it applies, by the field for their results. Copies have these fields already."""
-        is_applied = isinstance(self.aggregates, NamedAggregates) and (bool(self.join) or not self.is_repartitioned)
-        return self.named_aggregates.filters() if is_applied else {}
-
-    @property
     def fields_after_join(self) -> tuple[str, ...]:
         """The fields that a new version of a lookup can change: those of the lookups, and the computed ones."""
         computed = [computed.name for computed in self.computed] if self.join else []
@@ -319,26 +245,10 @@ class Pipeline(metaclass=CheckedArguments):
         return is_filtered or any(name in self.fields_after_join for name in (*self.key, self.value))
 
     @property
-    def finite_fields(self) -> tuple[str, ...]:
-        """The fields in which NaN and infinity make an event invalid (R2)."""
-        if isinstance(self.aggregates, NamedAggregates):
-            values = self.aggregates.fields()
-        else:
-            values = [] if self.value is None else [self.value]
-        return tuple(dict.fromkeys((*values, *self.identity, *self.identity_scope)))
+    def _reads_copies(self) -> bool:
+        return any(rekey.topic == self.source for rekey in self.upstream)
 
-    @property
-    def short_form_columns(self) -> tuple[str, ...]:
-        """The columns to whose names readers may apply R45; none if these mean something else than in the short form."""
-        return tuple(self.aggregates) if self.named_aggregates.agrees_with_short_form() else ()
-
-    @property
-    def fields(self) -> tuple[str, ...]:
-        """The fields that its windows read."""
-        names = (*self.key, self.event_time, self.value, self.distinct, self.top, *self.identity_scope, *self.identity)
-        return tuple(dict.fromkeys(name for name in (*names, *self.named_aggregates.fields()) if name is not None))
-
-    def __post_init__(self) -> None:
+    def __post_init__(self, *_derived: object) -> None:
         """Normalise and check the declaration, and choose the defaults that follow from it.
 
         Raises:
@@ -371,7 +281,7 @@ class Pipeline(metaclass=CheckedArguments):
         require_type(self, ("identity_has_time",), int, "use True or False")
         require_type(self, ("top_k",), int, "give a whole number")
         require_type(self, ("topic_prefix",), str, _SET_BY_PLANNER)
-        require_type(self, ("identity_scope", "integer_keys"), tuple, _SET_BY_PLANNER)
+        require_type(self, ("identity_scope",), tuple, _SET_BY_PLANNER)
         self._set("aggregates", _aggregates_of(self.aggregates, what))
         for names in ("key", "identity"):
             self._set(names, field_names(getattr(self, names), f"{what}: {names}"))
@@ -393,7 +303,7 @@ class Pipeline(metaclass=CheckedArguments):
     def _choose_defaults(self) -> None:
         origin = self.origin
         defaults: dict[str, Any] = {
-            "time": _PARTITION_TIME if self.rekey or isinstance(origin, Pipeline | Join) else _KEY_TIME,
+            "time": _PARTITION_TIME if self._reads_copies or isinstance(origin, Pipeline | Join) else _KEY_TIME,
             "early_ms": DefaultInt(self.window.default_early_ms),
         }
         if isinstance(origin, Topic):
@@ -420,7 +330,7 @@ class Pipeline(metaclass=CheckedArguments):
             self._refuse(f'closed_by is {self.closed_by!r}; known are "import" and "time"')
         if self.late not in ("repair", "drop"):
             self._refuse(f'late is {self.late!r}; known are "repair" and "drop"')
-        if self.time == "key" and self.rekey is not None:
+        if self.time == "key" and self._reads_copies:
             raise PipelineError(
                 f'pipeline {self.name}: time="key" is not possible, because its events are repartitioned',
                 hint="remove time: the partitions of the source together decide when its windows close",

@@ -15,7 +15,7 @@ from fluvial.columnar.columns import concat_columns
 from fluvial.columnar.records import I64, Column, RecordColumns, take
 from fluvial.declare.lookups import Lookup
 from fluvial.errors import ProvisioningError, TransportError
-from fluvial.plan.lookup_plans import version_schema
+from fluvial.plan.row_schemas import version_schema
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.transport.admin import KafkaAdmin, partition_counts

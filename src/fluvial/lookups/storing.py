@@ -13,7 +13,7 @@ from fluvial.columnar.columns import doubles, longs
 from fluvial.columnar.records import Column
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.lookups.versions import equals_previous, sort_versions
-from fluvial.plan.lookup_plans import version_schema
+from fluvial.plan.row_schemas import version_schema
 from fluvial.producers.lookup_versions import new_record_keys
 from fluvial.settings import Settings
 from fluvial.transport.publisher import Publisher

@@ -16,6 +16,10 @@ from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.errors import PipelineError
 from fluvial.plan.function_digests import FunctionDescriber, ReleasedFunctionDescriber
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+
+# The names of classes are part of the digests in checkpoints.
+_STORED_NAMES: Mapping[type, str] = {PlannedPipeline: "Pipeline", PlannedRekey: "Rekey"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +62,7 @@ def canonical(declared: Any) -> Any:
         }
         if isinstance(declared, Aggregate):
             values |= _own_code(type(declared))
-        return type(declared).__name__, canonical(values)
+        return _STORED_NAMES.get(type(declared), type(declared).__name__), canonical(values)
     if isinstance(declared, Mapping):
         return sorted((name, canonical(value)) for name, value in declared.items())
     if isinstance(declared, list | tuple):
@@ -99,7 +103,9 @@ def _own_code(kind: type[Aggregate]) -> dict[str, Any]:
     return {"<class>": (bases, methods, types, kind.result_type.__name__, kind.is_null_if_empty)}
 
 
-def pipeline_fingerprint(pipeline: Pipeline, upstream_partitions: int, forwards: Iterable[Rekey] = ()) -> Fingerprint:
+def pipeline_fingerprint(
+    pipeline: Pipeline, upstream_partitions: int, forwards: Iterable[PlannedRekey] = ()
+) -> Fingerprint:
     """Return the fingerprint of a pipeline's windows. Only the released digest depends on what reads its rows."""
     if pipeline.identity_ms:
         without_identity = dataclasses.replace(pipeline, identity=(), identity_scope=(), identity_ms=0)

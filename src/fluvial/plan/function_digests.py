@@ -45,7 +45,8 @@ class FunctionDescriber:
         """
         if not isinstance(function, FunctionType):
             raise PipelineError(f"{function!r} is not a function with a source", hint="wrap it: lambda events: …")
-        code, module = function.__code__, function.__module__
+        code = function.__code__
+        module = function.__module__
         if id(code) in self._path:
             return "recursion"
         node = _node(function)
@@ -75,7 +76,8 @@ class FunctionDescriber:
         if value is None or isinstance(value, str | bytes | int | float | complex):
             return value
         if isinstance(value, dict):
-            keys, items = self._describe_all(value, module), self._describe_all(value.values(), module)
+            keys = self._describe_all(value, module)
+            items = self._describe_all(value.values(), module)
             return sorted(zip(keys, items, strict=True), key=ascii)
         if isinstance(value, set | frozenset):
             return sorted(self._describe_all(value, module), key=ascii)
@@ -217,6 +219,7 @@ def _places(code: CodeType) -> Iterator[tuple[_Place, _Place]]:
     """Yield where the instructions of a function come from; the one that every function begins with has no width."""
     for line, end_line, column, end_column in code.co_positions():
         if line is not None and end_line is not None and column is not None and end_column is not None:
-            begin, end = (line, column), (end_line, end_column)
+            begin = (line, column)
+            end = (end_line, end_column)
             if begin < end:
                 yield begin, end

@@ -1,10 +1,10 @@
-"""Plan a join against the schemas of its topics: the fields of joined events, and those of the copies of both sides."""
+"""The schemas of a join: that of joined events, and that of the copies of both sides."""
 
 from typing import Any
 
 from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join
 from fluvial.errors import SchemaError
-from fluvial.plan.planned import JoinSide, PlannedJoin, PlannedPipeline
+from fluvial.plan.planned import PlannedJoin
 from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, optional_field, origin_fields
 
 
@@ -22,8 +22,10 @@ def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[s
                 hint="both must be strings, or both integers",
             )
     added = [{"name": MATCHED, "type": "boolean"}, {"name": MATCHES, "type": "long"}]
-    added += [optional_field(RIGHT_PREFIX + name, field_type(right, name, join.name)) for name in _copyable(right)]
-    own = _copyable(left)
+    added += [
+        optional_field(RIGHT_PREFIX + name, field_type(right, name, join.name)) for name in copyable_fields(right)
+    ]
+    own = copyable_fields(left)
     if clashes := [field["name"] for field in added if field["name"] in own]:
         raise SchemaError(
             f"{join.name}: {left['name']} has a field {clashes[0]}, which the join adds itself",
@@ -31,33 +33,6 @@ def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[s
         )
     fields = [optional_field(name, field_type(left, name, join.name)) for name in own]
     return {"type": "record", "name": f"{left['name']} joined with {right['name']}", "fields": [*fields, *added]}
-
-
-def plan_join(
-    join: Join, topics: tuple[str, str], selection: PlannedPipeline, left: RecordSchema, right: RecordSchema
-) -> PlannedJoin:
-    """Return the join for the pipeline that reads it. ``topics`` are the full names of both sides."""
-    # Which fields a function reads is only known when it runs. It cannot read lists.
-    has_functions = selection.where is not None or bool(selection.computed or selection.filters)
-
-    def plan_side(side: int, event_time: str, schema: RecordSchema, prefix: str) -> JoinSide:
-        on = tuple(pair[side] for pair in join.on)
-        others = [name for name in _copyable(schema) if name not in (*on, event_time)]
-        scalars = [name for name in others if field_kind(field_type(schema, name, join.name)) != "list"]
-        read = {*selection.fields, selection.explode, *(prefix + name for name in scalars if has_functions)}
-        read |= {lookup.event_field for lookup in selection.join}
-        return JoinSide(topics[side], event_time, on, tuple(name for name in others if prefix + name in read))
-
-    return PlannedJoin(
-        left=plan_side(0, join.left.event_time, left, ""),
-        right=plan_side(1, join.right.event_time, right, RIGHT_PREFIX),
-        within_ms=join.within,
-        before_ms=join.before,
-        lateness_ms=selection.lateness_ms,
-        identity_scope=join.right.identity_scope if join.right.identity else (),
-        identity=join.right.identity_choices,
-        identity_has_time=join.right.identity_has_time,
-    )
 
 
 def copies_schema(join: PlannedJoin, joined: RecordSchema, pipeline: str) -> dict[str, Any]:
@@ -69,7 +44,7 @@ def copies_schema(join: PlannedJoin, joined: RecordSchema, pipeline: str) -> dic
     return {"type": "record", "name": pipeline, "namespace": "fluvial.join", "fields": fields}
 
 
-def _copyable(schema: RecordSchema) -> list[str]:
+def copyable_fields(schema: RecordSchema) -> list[str]:
     """Return the fields that pipelines can read: no maps and no nested records."""
     names = [field["name"] for field in schema["fields"]]
     return [name for name in names if field_kind(field_type(schema, name, schema["name"])) != "other"]

@@ -1,10 +1,11 @@
-"""The Avro schemas that follow from declarations: of result rows, and of the copies in rekeyed topics."""
+"""The Avro schemas that follow from declarations: of result rows, of copies, and of the versions of lookups."""
 
 from collections.abc import Mapping
 from typing import Any, Literal
 
 from fluvial.aggregates.base import FieldType
 from fluvial.aggregates.named import NamedAggregates, state_column
+from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 
@@ -12,7 +13,8 @@ RecordSchema = Mapping[str, Any]
 FieldKind = Literal["text", "integer", "number", "boolean", "time", "list", "other"]
 
 # In copies of rows: the hash of the row's key, and the write timestamp of a correction (null in the first copy).
-UPSTREAM_ROW, UPSTREAM_VERSION = "upstream_row", "upstream_version"
+UPSTREAM_ROW = "upstream_row"
+UPSTREAM_VERSION = "upstream_version"
 TIMESTAMP = {"type": "long", "logicalType": "timestamp-millis"}
 _COMPUTED_AS: Mapping[FieldKind, type] = {"text": str, "integer": int, "boolean": int, "time": int, "number": float}
 _KINDS: Mapping[str, FieldKind] = {
@@ -133,6 +135,14 @@ def rekeyed_schema(rekey: PlannedRekey, source_schema: RecordSchema) -> dict[str
         origin += [optional_field(name, "long") for name in (UPSTREAM_ROW, UPSTREAM_VERSION)]
     namespace, _, name = rekey.event.rpartition(".")
     return {"type": "record", "name": name, "namespace": namespace, "fields": [*fields, *origin]}
+
+
+def version_schema(lookup: Lookup) -> dict[str, Any]:
+    """Return the Avro schema of a lookup's versions. Its fields are optional, so that they can be added and removed."""
+    fields: list[dict[str, Any]] = [{"name": lookup.key, "type": lookup.key_type}]
+    fields += [{"name": name, "type": ["null", kind], "default": None} for name, kind in lookup.fields.items()]
+    fields += [{"name": VALID_FROM, "type": TIMESTAMP}, {"name": DELETED, "type": "boolean", "default": False}]
+    return {"type": "record", "name": lookup.name, "namespace": "fluvial.lookups", "fields": fields}
 
 
 def origin_fields() -> list[dict[str, Any]]:

@@ -19,7 +19,7 @@ from fluvial.lookups.storing import compare_versions
 from fluvial.lookups.versions import effective_versions, valid_at, versions_schema
 from fluvial.output import tabular
 from fluvial.plan.graph import Catalog
-from fluvial.plan.lookup_plans import version_schema
+from fluvial.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, stored_ids
 from fluvial.producers.files.formats import ReadOptions, open_sources
 from fluvial.producers.files.import_plan import ImportRequest

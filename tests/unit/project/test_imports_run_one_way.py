@@ -51,7 +51,7 @@ DATA = {
         "topics",
         "windows",
     )
-}
+} | {"fluvial.plan.planned"}
 ORACLE = {"fluvial.aggregates", "fluvial.verify.oracle", *DATA}
 ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}
 # `fluvial.stream_apps` imports the worker's app only when Faust's command line looks for it.

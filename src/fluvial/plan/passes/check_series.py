@@ -1,7 +1,10 @@
-"""Checks that keys and filters give an ordered aggregate whole series of readings.
+"""Check that keys and filters give an ordered aggregate whole series of readings.
 
 Such an aggregate connects each reading with the previous one of its key that passes its filters. A field such as a metric
 separates series. One such as a tariff cuts a series into parts, and the aggregate would bridge the readings between them.
+
+Input:  key=("meter", "tariff"), aggregates={"used": Increase("total")}
+Output: the notice "used gets its readings by tariff. …"
 """
 
 from collections.abc import Collection, Iterator
@@ -15,6 +18,7 @@ from fluvial.aggregates import Increase, OrderedAggregate, Surprise, TimeWeighte
 from fluvial.declare.external import METRIC, UNIT
 from fluvial.declare.functions import EventFunction
 from fluvial.declare.topics import READINGS, Topic
+from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, selected_schema
@@ -23,7 +27,19 @@ _GUIDE = "docs/aggregates.md#tariffs-and-shifts"
 _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}
 
 
-def check_series(
+def check_series(graph: GraphDraft, draft: PipelineDraft) -> None:
+    """Add notices about series that a pipeline may divide or mix."""
+    pipeline = draft.pipeline
+    graph.notices += _describe_divisions(pipeline, graph.schemas[pipeline.source], draft.source)
+    record_key = draft.source.key if isinstance(draft.source, Topic) else None
+    if record_key is not None and record_key not in pipeline.key and (ordered := pipeline.named_aggregates.ordered()):
+        graph.notices.append(
+            f"pipeline {pipeline.name}: {ordered[0]} treats all events of a key as one series of readings, but the key "
+            f"lacks {record_key}. If it covers several devices, compute {ordered[0]} for each, and combine them in a rollup"
+        )
+
+
+def _describe_divisions(
     pipeline: PlannedPipeline, event_schema: RecordSchema, source: Topic | PlannedPipeline | None
 ) -> Iterator[str]:
     """Yield a warning for each field that may cut a series into parts. ``source`` is None for a declared `Rekey`.

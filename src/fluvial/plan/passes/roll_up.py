@@ -1,24 +1,43 @@
-"""Checks that a rollup's windows can be computed from those of its source. A row cannot be divided between two."""
+"""Check that a rollup can be computed from the rows of its source, and choose the aggregates that merge their states.
+
+Input:  days with Mean("mean"), over hours with {"mean": Mean("value")}
+Output: Mean("mean", merges_states=True), which is the mean of the day's events
+"""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 
 from fluvial.aggregates import Mean, TimeWeightedMean
+from fluvial.aggregates.named import NamedAggregates
 from fluvial.columnar.records import I64
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.windows import AlignedWindow, Calendar, Tumbling
+from fluvial.declare.windows import AlignedWindow, Tumbling
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.planned import PlannedPipeline
 
 # The years 2000 to 2099 decide. Earlier, most zones had offsets into which not even minutes fit.
-_FROM_MS, _UNTIL_MS = 946_684_800_000, 4_102_444_800_000
+_FROM_MS = 946_684_800_000
+_UNTIL_MS = 4_102_444_800_000
 # More than the days of these years. Shorter windows have a fixed length, so the first ones stand for all.
 _MOST_STARTS = 50_000
 
 
-def check_nesting(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
+def roll_up(_graph: GraphDraft, draft: PipelineDraft) -> None:
+    """Adapt a pipeline that reads rows to the pipeline that writes them."""
+    if not isinstance(draft.source, PlannedPipeline):
+        return
+    rollup = draft.pipeline
+    _check_nesting(rollup, draft.source)
+    _check_weights(rollup, draft.source)
+    if isinstance(rollup.aggregates, NamedAggregates):
+        draft.pipeline = replace(rollup, aggregates=rollup.aggregates.over_rows_of(draft.source.named_aggregates))
+
+
+def _check_nesting(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
     """Check that every row of a source lies completely inside or outside each window of a rollup.
 
     Sessions are exempt: as a source they count by their start, and as a rollup they have no edges.
@@ -26,12 +45,13 @@ def check_nesting(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
     Raises:
         PipelineError: it does not. The hint names a window that fits.
     """
-    inner, outer = source.window, rollup.window
+    inner = source.window
+    outer = rollup.window
     if not isinstance(inner, AlignedWindow):
         return
     starts = _starts(outer if isinstance(outer, AlignedWindow) else inner)
     divided = starts[inner.last_start(starts) != starts]
-    if inner.windows_per_instant > 1:
+    if not inner.is_tiled:
         problem = "overlap, so events would count several times"
     elif len(divided):
         problem = (
@@ -39,8 +59,8 @@ def check_nesting(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
         )
     else:
         return
-    if isinstance(outer, Calendar) and inner.step_ms > 12 * HOUR_MS:
-        fitting = f'Calendar("day", "{outer.zone}")'
+    if outer.time_zone and inner.step_ms > 12 * HOUR_MS:
+        fitting = f'Calendar("day", "{outer.time_zone}")'
     else:
         fitting = _tumbling_that_fits(inner, starts).declaration()
     raise PipelineError(
@@ -49,7 +69,7 @@ def check_nesting(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
     )
 
 
-def check_weights(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
+def _check_weights(rollup: PlannedPipeline, source: PlannedPipeline) -> None:
     """Check that a rollup does not average time-weighted means over time. Across the keys of one window, it may.
 
     Raises:
@@ -73,5 +93,5 @@ def _starts(window: AlignedWindow) -> I64:
 
 def _tumbling_that_fits(inner: AlignedWindow, starts: I64) -> Tumbling:
     """Return the longest windows that divide the present ones, and have an edge at each of the starts."""
-    size_ms = math.gcd(DAY_MS if isinstance(inner, Calendar) else inner.step_ms, int(np.gcd.reduce(np.diff(starts))))
+    size_ms = math.gcd(DAY_MS if inner.time_zone else inner.step_ms, int(np.gcd.reduce(np.diff(starts))))
     return Tumbling(size_ms, offset=int(starts[0]))

@@ -1,0 +1,103 @@
+"""The unfinished plan, which the passes of `fluvial.plan.planner` read and complete."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from fluvial.declare.alert_rules import AlertRule
+from fluvial.declare.defaults import is_default
+from fluvial.declare.joins import Join
+from fluvial.declare.lookups import Lookup
+from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
+from fluvial.declare.topics import SHIPPED_TOPICS, Topic
+from fluvial.errors import PipelineError
+from fluvial.plan.checks import check_rekey
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.record_keys import IsDeployed
+from fluvial.plan.row_schemas import rekeyed_schema
+from fluvial.settings import KafkaSettings
+
+
+@dataclass(slots=True)
+class GraphDraft:
+    """The arguments of a `Catalog`, and what the passes have derived so far. Topics have their full names.
+
+    Attributes:
+        declared: all pipelines by result topic, in the order of their declaration.
+        directories: the directory of each one's Avro files, by result topic.
+        rekeys: the declared writers of rekeyed topics, by topic.
+        order: the result topics, each after the one that its pipeline reads.
+        schemas: the Avro schema of each topic.
+        planned: the finished pipelines by result topic.
+    """
+
+    declarations: Sequence[Declaration]
+    kafka: KafkaSettings
+    retention_days: int
+    is_deployed: IsDeployed
+    declared: dict[str, Pipeline] = field(default_factory=dict)
+    directories: dict[str, Path] = field(default_factory=dict)
+    rekeys: dict[str, Rekey] = field(default_factory=dict)
+    order: list[str] = field(default_factory=list)
+    event_topics: dict[str, Topic] = field(default_factory=dict)
+    schemas: dict[str, dict[str, Any]] = field(default_factory=dict)
+    planned: dict[str, PlannedPipeline] = field(default_factory=dict)
+    lookups: dict[str, Lookup] = field(default_factory=dict)
+    alerts: dict[str, AlertRule] = field(default_factory=dict)
+    notices: list[str] = field(default_factory=list)
+
+    @property
+    def pipelines(self) -> tuple[PlannedPipeline, ...]:
+        """All pipelines in the order of their declaration, once they are planned."""
+        return tuple(self.planned[topic] for topic in self.declared)
+
+    def find_input(self, pipeline: Pipeline) -> str:
+        """Return the event or result topic that a pipeline reads, directly or through a declared `Rekey`."""
+        source = self.kafka.topic(pipeline.source)
+        return self.kafka.topic(self.rekeys[source].source) if source in self.rekeys else source
+
+    def add_rekeyed_topic(self, rekey: PlannedRekey) -> None:
+        """Derive and check the schema of the topic that ``rekey`` writes."""
+        if rekey.topic in self.declared:
+            raise PipelineError(f"{rekey.topic} is a rekeyed topic and a result topic", hint="rename one")
+        self.schemas[rekey.topic] = rekeyed_schema(rekey, self.schemas[rekey.source])
+        check_rekey(rekey, self.schemas[rekey.topic])
+
+
+@dataclass(slots=True)
+class PipelineDraft:
+    """One pipeline on its way through the passes.
+
+    Attributes:
+        declared: what the user wrote.
+        pipeline: what the passes have made of it so far.
+        source: the topic or pipeline that it reads; None for the copies of a declared `Rekey`.
+    """
+
+    declared: Pipeline
+    pipeline: PlannedPipeline
+    source: Topic | PlannedPipeline | None = None
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether its source has all events of a key in one partition."""
+        if isinstance(self.source, Topic):
+            return self.source.key in self.declared.key and self.declared.explode is None
+        return self.source is None
+
+
+def sources_of(pipeline: Pipeline) -> Iterator[Topic | Pipeline]:
+    """Yield the declarations that a pipeline reads, directly or through a `Rekey`."""
+    for origin in (pipeline.origin, *(rekey.origin for rekey in pipeline.upstream)):
+        if isinstance(origin, Join):
+            yield from (origin.left, origin.right)
+        elif origin is not None:
+            yield origin
+
+
+def names_its_event(pipeline: Pipeline) -> bool:
+    """Return whether a pipeline describes its source itself, with ``event=``. It then inherits nothing from a `Topic`."""
+    # Declarations of version 0.1 may be copies of a shipped pipeline, made with `dataclasses.replace`.
+    has_own_topic = pipeline.origin is not None and not any(pipeline.origin is topic for topic in SHIPPED_TOPICS)
+    return bool(pipeline.event) and not is_default(pipeline.event) and not has_own_topic

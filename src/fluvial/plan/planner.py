@@ -1,0 +1,52 @@
+"""The planner: the passes that turn declarations into a plan, in their order.
+
+A pass completes a draft, and may rely on all passes before it. It never changes a declaration. If that is invalid or would give
+wrong rows, it raises a `PipelineError`, or a `SchemaError` if it does not match the Avro schemas.
+"""
+
+from fluvial.plan.drafts import GraphDraft, PipelineDraft
+from fluvial.plan.passes.bind_fields import bind_fields
+from fluvial.plan.passes.check_series import check_series
+from fluvial.plan.passes.collect_alerts import collect_alerts
+from fluvial.plan.passes.collect_lookups import collect_lookups
+from fluvial.plan.passes.collect_pipelines import collect_pipelines
+from fluvial.plan.passes.derive_rows import derive_rows
+from fluvial.plan.passes.inherit_identity import inherit_identity
+from fluvial.plan.passes.join_streams import join_streams
+from fluvial.plan.passes.order_pipelines import order_pipelines
+from fluvial.plan.passes.repartition import repartition
+from fluvial.plan.passes.resolve_source import resolve_source
+from fluvial.plan.passes.resolve_topics import resolve_topics
+from fluvial.plan.passes.roll_up import roll_up
+from fluvial.plan.planned import PlannedPipeline
+
+PIPELINE_PASSES = (
+    resolve_source,
+    inherit_identity,
+    roll_up,
+    bind_fields,
+    check_series,
+    repartition,
+    join_streams,
+    derive_rows,
+)
+
+
+def plan_pipelines(graph: GraphDraft) -> None:
+    """Fill ``planned``. A pipeline goes through all `PIPELINE_PASSES` before those that read its rows."""
+    for result_topic in graph.order:
+        declared = graph.declared[result_topic]
+        draft = PipelineDraft(declared, PlannedPipeline.from_declaration(declared))
+        for run_pass in PIPELINE_PASSES:
+            run_pass(graph, draft)
+        graph.planned[result_topic] = draft.pipeline
+
+
+GRAPH_PASSES = (
+    collect_pipelines,
+    order_pipelines,
+    resolve_topics,
+    plan_pipelines,
+    collect_lookups,
+    collect_alerts,
+)
