@@ -32,6 +32,7 @@ from fluvial.errors import SchemaError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
+from fluvial.plan.steps import JoinStep
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.copy.repartition import copy_events
@@ -182,7 +183,9 @@ def _process_samples(
 
 def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:
     """Join records with themselves. The stage would only do that after ticks of both sides."""
-    rekey, copies, rows = stage.plan.rekeys[0], stage.validate(records)[0].events, np.arange(len(records))
+    [rekey] = [step.rekey for step in stage.plan.steps if isinstance(step, JoinStep)]
+    copies = stage.validate(records)[0].events
+    rows = np.arange(len(records))
     assert rekey.join is not None
     sides = left_events(rekey.join, copies, rows), right_events(rekey.join, copies, rows)
     columns, _ = copy_events(rekey, join_events(rekey.join, *sides, rows, None).batch, rekey.event_time, 0, 0)

@@ -10,6 +10,7 @@ from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
 from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
+from fluvial.plan.steps import CopyStep
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.validation import Rejection, reject_invalid_events, validate_records
 from fluvial.transport.record_batches import GENERATION_HEADER, null_value_longs
@@ -64,9 +65,9 @@ def find_unusable(
     batch, errors = validate_records(
         records, events, plan, max_ahead_ms=max_ahead_ms, upstream_partitions=upstream_partitions
     )
-    selections = [rekey.selection for rekey in plan.rekeys]
+    selections = [step.rekey.selection for step in plan.steps if isinstance(step, CopyStep) and not step.rekey.join]
     readers = [*plan.pipelines, *(p for p in selections if p is not None and p.explode is None)]
-    if plan.join is not None or len(readers) < len(plan.pipelines) + len(plan.rekeys) + len(plan.joined_by):
+    if len(readers) < len(plan.steps):
         return errors
     reasons: dict[int, Rejection] | None = None
     for pipeline in reversed(readers):

@@ -6,9 +6,9 @@ from typing import Any
 from hypothesis import strategies as st
 
 from fluvial.declare.alert_rules import AlertRule, Condition, RateOfChange, Threshold, ZScore
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
 from fluvial.engine.windows import Aggregation
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.alerts.operator import AlertOperator
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput
 from fluvial.transport.messages import columns_of
@@ -48,7 +48,7 @@ def z_scores() -> st.SearchStrategy[ZScore]:
 
 @st.composite
 def row_rules(
-    draw: st.DrawFn, condition: st.SearchStrategy[Condition], pipeline: Pipeline, columns: Sequence[str]
+    draw: st.DrawFn, condition: st.SearchStrategy[Condition], pipeline: PlannedPipeline, columns: Sequence[str]
 ) -> AlertRule:
     """Draw a rule on one of the columns of a pipeline, with any hysteresis."""
     return AlertRule(
@@ -64,7 +64,7 @@ def row_rules(
 
 def evaluate(
     rule: AlertRule,
-    pipeline: Pipeline,
+    pipeline: PlannedPipeline,
     batches: Sequence[Sequence[Record]],
     fields: dict[str, type],
     *,
@@ -105,7 +105,9 @@ def changes_of(alerts: Any) -> list[AlertChange]:
     ]  # fmt: skip
 
 
-def silence_records(pipeline: Pipeline, records: Sequence[Record], upstream_partitions: int) -> list[SilenceRecord]:
+def silence_records(
+    pipeline: PlannedPipeline, records: Sequence[Record], upstream_partitions: int
+) -> list[SilenceRecord]:
     """Convert a log to the input of the oracle's silence rules."""
     upstream_times: list[int | None] = [None] * upstream_partitions
     partition_time: int | None = None

@@ -6,10 +6,10 @@ from typing import Any
 import numpy as np
 
 from fluvial.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine import layout as k
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.verify.oracle.oracle import Record
 
@@ -35,7 +35,7 @@ class _StringBuffer:
         return Spans(buffer, np.array(start, np.int64), np.array(length, np.int64))
 
 
-def batch_of(records: Sequence[Record], fields: dict[str, type], pipeline: Pipeline | None = None) -> StageBatch:
+def batch_of(records: Sequence[Record], fields: dict[str, type], pipeline: PlannedPipeline | None = None) -> StageBatch:
     """Convert oracle records (no bad ones) to the product's columns, with the pipeline's functions applied."""
     strings = _StringBuffer()
     empty = {str: "", float: 0.0, int: 0}
@@ -85,7 +85,7 @@ def to_list(column: Column) -> list[Any]:
 
 
 def run_batches(
-    pipeline: Pipeline,
+    pipeline: PlannedPipeline,
     batches: Sequence[Sequence[Record]],
     fields: dict[str, type],
     *,

@@ -9,9 +9,9 @@ from fluvial.columnar.records import EventColumns
 from fluvial.engine.windows import StageBatch
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
+from support.shipped import SENSOR_MINUTE
 
 BEGIN_MS = 1_760_000_000_000
 BATCH = 50_000

@@ -32,15 +32,16 @@ from fluvial.aggregates import (
 )
 from fluvial.declare.durations import HOUR_MS
 from fluvial.declare.functions import Computed, EventFunction
-from fluvial.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Pipeline, Rekey
+from fluvial.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Calendar, Hopping, Session, Tumbling, Window
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.verify.oracle.oracle import Record
 from fluvial.verify.oracle.windows import covering
 from support.aggregates import LeastExcess, Rises, Second, WeightedMean
 
 MAX_AHEAD_MS = 300_000
-UPSTREAM = Rekey("origin", "events", "test.Event", ("device", "channel", "at"), ("device",))
+UPSTREAM = PlannedRekey("origin", "events", "test.Event", ("device", "channel", "at"), ("device",))
 SPECIAL_DOUBLES = (
     0.0,
     -0.0,
@@ -79,7 +80,7 @@ T = TypeVar("T")
 class Log:
     """A pipeline and the records of one partition of its source topic."""
 
-    pipeline: Pipeline
+    pipeline: PlannedPipeline
     upstream_partitions: int
     records: tuple[Record, ...]
 
@@ -144,7 +145,7 @@ def stretch(window: Window, t: int) -> int:
 
 
 @st.composite
-def pipelines(draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None) -> Pipeline:
+def pipelines(draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None) -> PlannedPipeline:
     """Draw pipelines for the test event, with time per key, per partition or from a rekeyed topic."""
     w = draw(window if window is not None else windows())
     span = w.length_ms
@@ -155,7 +156,7 @@ def pipelines(draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None) 
     if isinstance(w, Session):
         aggregates = tuple(name for name in aggregates if name != "top")
     by_fields = [("sequence", "value"), ("sequence", "value"), ("sequence",), ("item",), ()]
-    return Pipeline(
+    return PlannedPipeline(
         source="events",
         event="test.Event",
         key=draw(st.sampled_from([("device",), ("device", "channel")])),
@@ -191,7 +192,7 @@ SUFFIX = Computed("suffix", "string", lambda events: [name[1:] or None for name 
 
 
 @st.composite
-def pipelines_with_functions(draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None) -> Pipeline:
+def pipelines_with_functions(draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None) -> PlannedPipeline:
     """Draw pipelines with a filter, and with computed fields wherever these are allowed."""
     p = draw(pipelines(window))
     return replace(
@@ -240,7 +241,9 @@ NAMED_AGGREGATES = {
 
 
 @st.composite
-def pipelines_with_named_aggregates(draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None) -> Pipeline:
+def pipelines_with_named_aggregates(
+    draw: st.DrawFn, window: st.SearchStrategy[Window] | None = None
+) -> PlannedPipeline:
     """Draw pipelines with all or some of the built-in aggregates, and those of a user."""
     some = st.lists(st.sampled_from(list(NAMED_AGGREGATES)), min_size=1, max_size=4)
     names = draw(st.one_of(st.just(list(NAMED_AGGREGATES)), some))
@@ -251,7 +254,7 @@ def pipelines_with_named_aggregates(draw: st.DrawFn, window: st.SearchStrategy[W
 
 
 @st.composite
-def logs(draw: st.DrawFn, pipeline: st.SearchStrategy[Pipeline] | None = None, max_size: int = 60) -> Log:
+def logs(draw: st.DrawFn, pipeline: st.SearchStrategy[PlannedPipeline] | None = None, max_size: int = 60) -> Log:
     """Draw a pipeline and a log.
 
     The log has out-of-order and repeated events, both kinds of ticks, idle gaps, bad records and events far in the future.
@@ -298,7 +301,7 @@ def _steps(upstream_partitions: int) -> st.SearchStrategy[_Step]:
     )
 
 
-def _records(p: Pipeline, steps: list[_Step]) -> list[Record]:
+def _records(p: PlannedPipeline, steps: list[_Step]) -> list[Record]:
     span = CALENDAR_SPAN if isinstance(p.window, Calendar) else p.window.length_ms
     idle = span + p.idle_timeout_ms - p.window.length_ms
     jumps = {"none": 0, "span": span, "lateness": span + p.lateness_ms, "idle": idle}

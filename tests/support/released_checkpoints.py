@@ -3,30 +3,31 @@
 import random
 from dataclasses import replace
 
-from fluvial.declare.pipelines import AGGREGATES, Pipeline, Rekey
+from fluvial.declare.pipelines import AGGREGATES
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Session, Tumbling
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.verify.oracle.oracle import Record
 
-UPSTREAM = Rekey("origin", "events", "test.Event", ("device", "channel", "at"), ("device",))
+UPSTREAM = PlannedRekey("origin", "events", "test.Event", ("device", "channel", "at"), ("device",))
 COMMON = {
     "source": "events", "event": "test.Event", "event_time": "at", "lateness_ms": 5_000, "idle_timeout_ms": 900_000,
     "identity": ("sequence",), "value": "value",
 }  # fmt: skip
 PIPELINES = {
-    "tumbling": Pipeline(
+    "tumbling": PlannedPipeline(
         key=("device",), window=Tumbling(60_000), aggregates=AGGREGATES, distinct="item", top="item",
         table=Table("tumbling", ("device",)), **COMMON,
     ),
-    "hopping": Pipeline(
+    "hopping": PlannedPipeline(
         key=("device", "channel"), window=Hopping(60_000, 20_000), aggregates=("count", "sum", "p95"), time="partition",
         table=Table("hopping", ("device",)), **COMMON,
     ),
-    "session": Pipeline(
+    "session": PlannedPipeline(
         key=("device",), window=Session(30_000), aggregates=("count", "mean", "p50"), early_ms=0,
         table=Table("session", ("device",)), **COMMON,
     ),
-    "rekeyed": Pipeline(
+    "rekeyed": PlannedPipeline(
         key=("device",), window=Tumbling(60_000), aggregates=("count", "top"), time="partition", top="item",
         table=Table("rekeyed", ("device",)), upstream=(UPSTREAM,), **COMMON,
     ),
@@ -38,7 +39,7 @@ PIPELINES["session_distinct"] = replace(
 PIPELINES["top_counts"] = replace(PIPELINES["tumbling"], aggregates=("top",), value=None, distinct=None)
 
 
-def records(pipeline: Pipeline, n: int = 3_000) -> list[Record]:
+def records(pipeline: PlannedPipeline, n: int = 3_000) -> list[Record]:
     """Return the records of one partition, with out-of-order and repeated events and ticks. All calls return the same."""
     rng, out = random.Random(7), list[Record]()
     for offset in range(n):

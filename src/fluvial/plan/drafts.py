@@ -16,6 +16,7 @@ from fluvial.plan.checks import check_rekey
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.record_keys import IsDeployed
 from fluvial.plan.row_schemas import rekeyed_schema
+from fluvial.plan.steps import Step
 from fluvial.settings import KafkaSettings
 
 
@@ -85,6 +86,28 @@ class PipelineDraft:
         if isinstance(self.source, Topic):
             return self.source.key in self.declared.key and self.declared.explode is None
         return self.source is None
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """The part of a catalog that a worker runs: the input of the passes that place steps."""
+
+    pipelines: tuple[PlannedPipeline, ...]
+    rules: tuple[AlertRule, ...]
+
+    @property
+    def rekeys(self) -> tuple[PlannedRekey, ...]:
+        """What writes the sources of its pipelines, each once."""
+        return tuple({pipeline.source: pipeline.rekey for pipeline in self.pipelines if pipeline.rekey}.values())
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    """A step, the topic on whose partitions it runs, and the field with the time of that topic's events."""
+
+    topic: str
+    event_time: str
+    step: Step
 
 
 def sources_of(pipeline: Pipeline) -> Iterator[Topic | Pipeline]:

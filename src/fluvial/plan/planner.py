@@ -14,6 +14,9 @@ from fluvial.plan.passes.derive_rows import derive_rows
 from fluvial.plan.passes.inherit_identity import inherit_identity
 from fluvial.plan.passes.join_streams import join_streams
 from fluvial.plan.passes.order_pipelines import order_pipelines
+from fluvial.plan.passes.place_copies import place_copies
+from fluvial.plan.passes.place_joins import place_joins
+from fluvial.plan.passes.place_windows import place_windows
 from fluvial.plan.passes.repartition import repartition
 from fluvial.plan.passes.resolve_source import resolve_source
 from fluvial.plan.passes.resolve_topics import resolve_topics
@@ -42,6 +45,7 @@ def plan_pipelines(graph: GraphDraft) -> None:
         graph.planned[result_topic] = draft.pipeline
 
 
+# A `Catalog` runs these once.
 GRAPH_PASSES = (
     collect_pipelines,
     order_pipelines,
@@ -49,4 +53,11 @@ GRAPH_PASSES = (
     plan_pipelines,
     collect_lookups,
     collect_alerts,
+)
+
+# `plan_topics` runs these for the pipelines of a worker. The steps of a topic run in this order.
+STEP_PASSES = (
+    place_copies,
+    place_joins,
+    place_windows,
 )

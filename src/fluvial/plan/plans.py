@@ -1,53 +1,61 @@
 """What workers do with each topic, for some of the pipelines of a `fluvial.plan.graph.Catalog`."""
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Self
 
 from fluvial.declare.alert_rules import AlertRule
-from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, Topic
+from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
 from fluvial.errors import PipelineError
+from fluvial.plan.drafts import Placement, Workload
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.plan.steps import AlertStep, CopyEventsStep, CopyRowsStep, JoinInputStep, JoinStep, Step, WindowStep
+from fluvial.plan.planner import STEP_PASSES
+from fluvial.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, Step, WindowStep
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class TopicPlan:
     """How the records of one source topic are processed.
 
     Attributes:
         topic: its full name.
         event_time: the field with the time of its events.
-        pipelines: those that aggregate its events.
-        rekeys: copy its events.
-        forwards: copy the final rows of its pipelines, by pipeline name.
-        upstream: the topic whose partitions write to it, if it is rekeyed; of the two sides of a join, the left one.
-        alerts: the rules on its pipelines, by pipeline name.
-        join: the pipeline for which its records are joined, if it has both sides of a join.
-        joined_by: read the copies of its events, as one side of a join.
+        upstream_topics: the topics whose partitions write to it, if it is rekeyed: one, or the left and right side of a join.
+        steps: those that read its records, in the order in which they run.
     """
 
     topic: str
     event_time: str
-    pipelines: tuple[PlannedPipeline, ...]
-    rekeys: tuple[PlannedRekey, ...]
-    forwards: Mapping[str, tuple[PlannedRekey, ...]]
-    upstream: str | None
-    alerts: Mapping[str, tuple[AlertRule, ...]] = field(default_factory=dict)
-    join: PlannedPipeline | None = None
-    joined_by: tuple[PlannedRekey, ...] = ()
+    upstream_topics: tuple[str, ...]
+    steps: tuple[Step, ...]
 
-    @property
-    def steps(self) -> tuple[Step, ...]:
-        """The steps that read its records, in the order in which they run."""
-        steps: list[Step] = [CopyEventsStep(rekey) for rekey in self.rekeys if rekey.join is None]
-        steps += [JoinInputStep(joining.join_input, joining) for joining in self.joined_by]
-        for pipeline in self.pipelines:
-            copies = map(CopyRowsStep, self.forwards.get(pipeline.name, ()))
-            rules = map(AlertStep, self.alerts.get(pipeline.name, ()))
-            steps.append(WindowStep(pipeline, followers=(*copies, *rules)))
-        if self.join is not None and self.join.rekey is not None:
-            steps.append(JoinStep(self.join.rekey, self.join))
-        return tuple(steps)
+    @cached_property
+    def pipelines(self) -> tuple[PlannedPipeline, ...]:
+        """The pipelines that aggregate its events."""
+        return tuple(step.pipeline for step in self.steps if isinstance(step, WindowStep))
+
+    @cached_property
+    def forwards(self) -> Mapping[str, tuple[PlannedRekey, ...]]:
+        """What copies the final rows of its pipelines, by the names of those that have readers."""
+        return {step.name: step.forwards for step in self.steps if isinstance(step, WindowStep) and step.forwards}
+
+    @cached_property
+    def alerts(self) -> Mapping[str, tuple[AlertRule, ...]]:
+        """The rules on its pipelines, by the names of those that have any."""
+        return {step.name: step.rules for step in self.steps if isinstance(step, WindowStep) and step.rules}
+
+    @cached_property
+    def join(self) -> PlannedPipeline | None:
+        """The pipeline for which its records are joined, if it has both sides of a join."""
+        return next((step.pipeline for step in self.steps if isinstance(step, JoinStep)), None)
+
+    def for_pipeline(
+        self, pipeline: PlannedPipeline, readers: Iterable[PlannedRekey] = (), rules: Iterable[AlertRule] = ()
+    ) -> Self:
+        """Return a plan that only computes this pipeline, and passes its rows to ``readers`` and ``rules``."""
+        followers = (*map(CopyRowsStep, readers), *map(AlertStep, rules))
+        return replace(self, steps=(WindowStep(pipeline, followers=followers),))
 
     @property
     def output_topics(self) -> tuple[str, ...]:
@@ -55,11 +63,9 @@ class TopicPlan:
         return tuple(topic for head in self.steps for step in (head, *head.followers) for topic in step.output_topics)
 
     @property
-    def upstream_topics(self) -> tuple[str, ...]:
-        """All topics whose partitions write to it."""
-        if self.join is not None and self.join.stream_join is not None:
-            return self.join.stream_join.topics
-        return () if self.upstream is None else (self.upstream,)
+    def upstream(self) -> str | None:
+        """The first of `upstream_topics`; None for an event topic."""
+        return self.upstream_topics[0] if self.upstream_topics else None
 
     def upstream_partitions(self, counts: Mapping[str, int]) -> int:
         """Return how many partitions write to it, from the partition counts of topics."""
@@ -78,8 +84,8 @@ class TopicPlan:
     @property
     def rekeyed_topics(self) -> tuple[str, ...]:
         """The topics to which its events and rows are copied."""
-        copies = [rekey.topic for rekeys in (self.rekeys, *self.forwards.values()) for rekey in rekeys]
-        return (*copies, *(rekey.source for rekey in self.joined_by))
+        steps = [step for head in self.steps for step in (head, *head.followers)]
+        return tuple(step.rekey.topic for step in steps if isinstance(step, CopyStep))
 
 
 def select_pipelines(pipelines: Sequence[PlannedPipeline], names: str) -> tuple[PlannedPipeline, ...]:
@@ -94,17 +100,17 @@ def select_pipelines(pipelines: Sequence[PlannedPipeline], names: str) -> tuple[
         raise PipelineError(
             f"unknown pipeline {unknown[0]!r}", hint=f"declared pipelines: {', '.join(sorted(by_name))}"
         )
-    selected = {step.name for name in requested for step in lineage(by_name[name], pipelines)}
+    selected = {pipeline.name for name in requested for pipeline in lineage(by_name[name], pipelines)}
     return tuple(p for p in pipelines if p.name in selected)
 
 
 def lineage(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> list[PlannedPipeline]:
     """Return the pipelines through which events reach a pipeline, ending with itself."""
     by_result = {p.result_topic: p for p in pipelines}
-    steps = [pipeline]
-    while (rekey := steps[0].rekey) is not None and rekey.source in by_result:
-        steps.insert(0, by_result[rekey.source])
-    return steps
+    chain = [pipeline]
+    while (rekey := chain[0].rekey) is not None and rekey.source in by_result:
+        chain.insert(0, by_result[rekey.source])
+    return chain
 
 
 def event_topic_of(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeline]) -> str:
@@ -122,33 +128,21 @@ def event_topics_of(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeli
 
 def plan_topics(pipelines: Iterable[PlannedPipeline], alerts: Iterable[AlertRule] = ()) -> dict[str, TopicPlan]:
     """Return the plan of every topic that the pipelines read, by topic; rules on other pipelines are ignored."""
-    pipelines, rules = tuple(pipelines), tuple(alerts)
-    by_result = {p.result_topic: p for p in pipelines}
-    rekeys = {p.rekey.topic: p.rekey for p in pipelines if p.rekey is not None}
-    event_times = {
-        rekey.source: rekey.origin.event_time if isinstance(rekey.origin, Topic) else "event_time"
-        for rekey in rekeys.values()
-        if rekey.source not in by_result
-    }
-    joins = {p.rekey.source: (p, p.rekey.join) for p in pipelines if p.rekey is not None and p.rekey.join is not None}
-    event_times |= {side.topic: side.event_time for _, join in joins.values() for side in (join.left, join.right)}
-    writers = {topic: rekey.source for topic, rekey in rekeys.items()}
-    writers |= {topic: join.left.topic for topic, (_, join) in joins.items()}
-    plans = {}
-    for topic in dict.fromkeys([*(p.source for p in pipelines), *event_times]):
-        readers = tuple(p for p in pipelines if p.source == topic)
-        forwards = {p.name: tuple(r for r in rekeys.values() if r.source == p.result_topic) for p in readers}
-        rules_by_pipeline = {p.name: tuple(rule for rule in rules if rule.pipeline == p.name) for p in readers}
-        upstream = writers.get(topic)
-        plans[topic] = TopicPlan(
+    workload = Workload(tuple(pipelines), tuple(alerts))
+    placements: dict[str, list[Placement]] = {pipeline.source: [] for pipeline in workload.pipelines}
+    writers: dict[str, list[str]] = {}
+    for place_steps in STEP_PASSES:
+        for placement in place_steps(workload):
+            placements.setdefault(placement.topic, []).append(placement)
+            for step in (placement.step, *placement.step.followers):
+                for output_topic in step.output_topics:
+                    writers.setdefault(output_topic, []).append(placement.topic)
+    return {
+        topic: TopicPlan(
             topic=topic,
-            event_time=readers[0].event_time if readers else event_times[topic],
-            pipelines=readers,
-            rekeys=tuple(rekey for rekey in rekeys.values() if rekey.source == topic),
-            forwards={name: copies for name, copies in forwards.items() if copies},
-            upstream=by_result[upstream].source if upstream in by_result else upstream,
-            alerts={name: own for name, own in rules_by_pipeline.items() if own},
-            join=joins[topic][0] if topic in joins else None,
-            joined_by=tuple(rekey for rekey in rekeys.values() if rekey.join and topic in rekey.join.topics),
+            event_time=readers[-1].event_time,
+            upstream_topics=tuple(writers.get(topic, ())),
+            steps=tuple(reader.step for reader in readers),
         )
-    return plans
+        for topic, readers in placements.items()
+    }

@@ -66,6 +66,16 @@ class WindowStep(Step):
     def exclusive_names(self) -> tuple[str, ...]:
         return (f"rekey:{self.pipeline.repartition_topic}",)
 
+    @property
+    def forwards(self) -> tuple[PlannedRekey, ...]:
+        """What copies its final rows."""
+        return tuple(step.rekey for step in self.followers if isinstance(step, CopyRowsStep))
+
+    @property
+    def rules(self) -> tuple[AlertRule, ...]:
+        """The alert rules on its rows."""
+        return tuple(step.rule for step in self.followers if isinstance(step, AlertStep))
+
 
 @dataclass(frozen=True)
 class AlertStep(Step):

@@ -17,12 +17,11 @@ from fluvial.columnar.columns import repeat_text
 from fluvial.columnar.records import RecordColumns, Spans, StringLists
 from fluvial.declare.alert_rules import AlertRule, Silence, Threshold, ZScore
 from fluvial.declare.external import External
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.topics import Topic
 from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
 from fluvial.engine.regions import Regions
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
@@ -75,13 +74,11 @@ def _sample_declaration() -> Declaration:
     aggregates = {"count": Count(), "peak": Max("value")}
     windows = Tumbling(HOUR), Hopping(2 * HOUR, HOUR), Calendar("day", "UTC"), Session(HOUR), Latest()
     pipelines = [
-        PlannedPipeline(source=TOPIC, key="id", window=window, aggregates=aggregates, table=f"sample_{i}")
+        Pipeline(source=TOPIC, key="id", window=window, aggregates=aggregates, table=f"sample_{i}")
         for i, window in enumerate(windows)
     ]
-    by_number = PlannedPipeline(source=TOPIC, key="number", window=windows[0], aggregates=aggregates, table="by_number")
-    rollup = PlannedPipeline(
-        source=pipelines[0], key=(), window=windows[2], aggregates={"peak": Max("peak")}, table="rollup"
-    )
+    by_number = Pipeline(source=TOPIC, key="number", window=windows[0], aggregates=aggregates, table="by_number")
+    rollup = Pipeline(source=pipelines[0], key=(), window=windows[2], aggregates={"peak": Max("peak")}, table="rollup")
     rules = (
         AlertRule("high", "sample_0", Threshold(above=-1.0), column="peak"),
         AlertRule("unusual", "sample_0", ZScore(), column="peak"),

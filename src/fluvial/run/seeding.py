@@ -16,7 +16,7 @@ from fluvial.log.sources import ArchiveSource
 from fluvial.lookups.loading import load_started_lookups
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
-from fluvial.plan.steps import reader_of
+from fluvial.plan.steps import JoinInputStep
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId, checkpoint_topic
@@ -133,11 +133,5 @@ class Seeding:
 
 def _plan_of(plan: TopicPlan, rebuilds: Mapping[str, Rebuild]) -> TopicPlan:
     """Return the part of a topic's plan that is rebuilt. What reads the rows of a rebuilt pipeline is rebuilt, too."""
-    return replace(
-        plan,
-        pipelines=tuple(pipeline for pipeline in plan.pipelines if pipeline.name in rebuilds),
-        rekeys=tuple(rekey for rekey in plan.rekeys if reader_of(rekey) in rebuilds),
-        forwards={name: rekeys for name, rekeys in plan.forwards.items() if name in rebuilds},
-        alerts={name: rules for name, rules in plan.alerts.items() if name in rebuilds},
-        joined_by=(),
-    )
+    steps = tuple(step for step in plan.steps if step.owner in rebuilds and not isinstance(step, JoinInputStep))
+    return replace(plan, steps=steps)

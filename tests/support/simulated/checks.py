@@ -5,6 +5,7 @@ from typing import Any
 
 from fluvial.declare.alert_rules import ALERTS_TOPIC, AlertRule, Silence
 from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.steps import CopyStep
 from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import PARTITIONS
 from fluvial.verify.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
@@ -29,7 +30,7 @@ class AllChecks(Checks):
     def rekeyed(self) -> Iterator[str]:
         """Check that rekeyed topics have every item of every valid event, and first copies in source order."""
         for plan in self.simulation.deployment.plans.values():
-            for rekey in (r for r in plan.rekeys if r.selection is None):
+            for rekey in (step.rekey for step in plan.steps if isinstance(step, CopyStep) and not step.rekey.selection):
                 copies = [
                     (r, q) for q in range(PARTITIONS) for r in self.records(rekey.topic, q) if r.event is not None
                 ]

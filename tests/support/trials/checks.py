@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from fluvial.avro.schema import load_schema, read_datum
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.transport.publisher import ProducerRecord
@@ -75,7 +75,7 @@ def check_log(journal: Journal, topic: str, log: Iterable[Message]) -> list[str]
     return lines
 
 
-def check_tables(settings: Settings, pipelines: Sequence[Pipeline], oracle: OracleResults) -> list[str]:
+def check_tables(settings: Settings, pipelines: Sequence[PlannedPipeline], oracle: OracleResults) -> list[str]:
     """I2 and I8: check that each table is the batch result over its source, and that corrections have reached its readers.
 
     All windows must have closed.
@@ -97,7 +97,7 @@ def check_tables(settings: Settings, pipelines: Sequence[Pipeline], oracle: Orac
 
 
 def _expected_rows(
-    settings: Settings, pipeline: Pipeline, oracle: Mapping[int, OracleResult], stored: Mapping[Any, Row]
+    settings: Settings, pipeline: PlannedPipeline, oracle: Mapping[int, OracleResult], stored: Mapping[Any, Row]
 ) -> Iterator[Row]:
     """Yield the final rows over all events. A corrected one has the stored offset, if that is above the live row's."""
     schemas, brokers, generation = registry(settings.registry.url), settings.kafka.brokers, settings.worker.generation
@@ -139,10 +139,12 @@ def check_ledger(settings: Settings, catalog: Catalog, oracle: OracleResults) ->
     return lines
 
 
-def check_late_and_dead_letters(settings: Settings, pipelines: Iterable[Pipeline], oracle: OracleResults) -> list[str]:
+def check_late_and_dead_letters(
+    settings: Settings, pipelines: Iterable[PlannedPipeline], oracle: OracleResults
+) -> list[str]:
     """I4: check that late events and dead letters are those of the oracle, identified by source offset."""
     lines = []
-    by_source: dict[str, list[Pipeline]] = {}
+    by_source: dict[str, list[PlannedPipeline]] = {}
     for pipeline in pipelines:
         by_source.setdefault(pipeline.source, []).append(pipeline)
     for source, readers in by_source.items():
@@ -161,7 +163,7 @@ def check_late_and_dead_letters(settings: Settings, pipelines: Iterable[Pipeline
     return lines
 
 
-def check_rekeyed(settings: Settings, pipelines: Iterable[Pipeline], oracle: OracleResults) -> list[str]:
+def check_rekeyed(settings: Settings, pipelines: Iterable[PlannedPipeline], oracle: OracleResults) -> list[str]:
     """I1: check that rekeyed topics contain a copy of every valid event and nothing else; duplicates are allowed."""
     schemas, brokers, lines = registry(settings.registry.url), settings.kafka.brokers, []
     readers = {p.source: p.name for p in pipelines if not p.upstream}
@@ -183,7 +185,7 @@ def check_rekeyed(settings: Settings, pipelines: Iterable[Pipeline], oracle: Ora
     return lines
 
 
-def run_oracles(settings: Settings, pipelines: Iterable[Pipeline], generation: int = 0) -> OracleResults:
+def run_oracles(settings: Settings, pipelines: Iterable[PlannedPipeline], generation: int = 0) -> OracleResults:
     """Compute the expected results of all pipelines and partitions."""
     schemas, brokers = registry(settings.registry.url), settings.kafka.brokers
     plans = plan_topics(pipelines)

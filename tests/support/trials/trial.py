@@ -265,7 +265,7 @@ class PipelineTrial(Trial):
         clients = self._with_proxies(stack) if self.scenario.proxied else self.settings
         self._prepare(stack, clients)
         self._end_phase("prepared")
-        reader = VersionReader(self.settings.cassandra, self.declared.pipelines)
+        reader = VersionReader(self.settings.cassandra, self.catalog.pipelines)
         for name in (*self.workers, self.sink):
             self.processes.start(name, self.scenario.failpoints.get(name, ""))
         with reader, self.publisher:
@@ -296,7 +296,7 @@ class PipelineTrial(Trial):
         return configured(s, kafka={"brokers": brokers}, cassandra={"contact_points": "127.0.0.1", "port": node.port})
 
     def _prepare(self, stack: ExitStack, clients: Settings) -> None:
-        s, pipelines = self.settings, self.declared.pipelines
+        s, pipelines = self.settings, self.catalog.pipelines
         stack.enter_context(created_topics(s, self.catalog))
         stack.callback(self._drop_tables)
         report = provision(s.kafka, s.registry, s.cassandra, s.worker.group, self.catalog)
@@ -317,7 +317,7 @@ class PipelineTrial(Trial):
 
     def _drop_tables(self) -> None:
         with connected(self.settings.cassandra, "write", keyspace=KEYSPACE) as session:
-            for pipeline in self.declared.pipelines:
+            for pipeline in self.catalog.pipelines:
                 session.execute(f"DROP TABLE IF EXISTS {pipeline.table.name}", timeout=60)
 
     def _has_progress(self) -> bool:
@@ -355,15 +355,15 @@ class PipelineTrial(Trial):
         o.events = self.publisher.journal.events
         for topic in self.declared.sources:
             o.violations += checks.check_log(self.publisher.journal, topic, checks.read_topic(s.kafka, topic))
-        oracle = checks.run_oracles(s, self.declared.pipelines, s.worker.generation)
+        oracle = checks.run_oracles(s, self.catalog.pipelines, s.worker.generation)
         o.rows = sum(len(a.rows) for result in oracle.values() for a in result.values())
-        o.violations += checks.check_tables(s, self.declared.pipelines, oracle)
+        o.violations += checks.check_tables(s, self.catalog.pipelines, oracle)
         o.violations += reader.violations[:10]
         if reader.rounds == 0:
             self.add_violation(f"I3: no table could be read during the trial: {reader.errors[-1:]}")
         o.violations += checks.check_ledger(s, self.catalog, oracle)
-        o.violations += checks.check_late_and_dead_letters(s, self.declared.pipelines, oracle)
-        o.violations += checks.check_rekeyed(s, self.declared.pipelines, oracle)
+        o.violations += checks.check_late_and_dead_letters(s, self.catalog.pipelines, oracle)
+        o.violations += checks.check_rekeyed(s, self.catalog.pipelines, oracle)
         for r in self.groups.recoveries:
             if r.seconds is None:
                 self.add_violation(f"I6: {r.name} did not recover")

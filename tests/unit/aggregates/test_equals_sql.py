@@ -32,6 +32,7 @@ from fluvial import (
     Tumbling,
     testing,
 )
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.aggregates import FIELDS, MEASURES, Rises, WeightedMean, measures, records_of, write_schema
 from support.engine import run_batches
@@ -143,7 +144,7 @@ def assert_equal(rows: list[dict[str, Any]], expected: list[dict[str, Any]], err
 def test_rows_equal_sql(kind: str, seed: int) -> None:
     window, windows_sql = WINDOWS[kind]
     step_ms = 5_000_000 if kind == "calendar" else 30
-    pipeline = Pipeline(
+    pipeline = PlannedPipeline(
         source=MEASURES,
         key="station",
         window=window,

@@ -9,6 +9,7 @@ import pytest
 from fluvial import Calendar, Increase, Pipeline, Table, TimeWeightedMean
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.engine.windows import Aggregation
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.testing import run as run_in_memory
 from fluvial.verify.oracle.oracle import run as run_oracle
 from support import meters
@@ -16,7 +17,7 @@ from support.aggregates import FIELDS, MEASURES, Rises, measures, records_of
 from support.engine import batch_of, run_batches
 from support.sql import differences, query
 
-MONTHS = Pipeline(
+MONTHS = PlannedPipeline(
     source=MEASURES,
     key="station",
     window=Calendar("month", "Europe/Berlin"),

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
-from fluvial import Aggregate, Calendar, Hopping, Increase, Pipeline, Session, Table, TimeWeightedMean, Tumbling
+from fluvial import Aggregate, Calendar, Hopping, Increase, Session, Table, TimeWeightedMean, Tumbling
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.engine.windows import Aggregation
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import Record, run
 from support.engine import batch_of, run_batches
 from support.real_data import smart_home, water_meters
@@ -18,14 +19,14 @@ from support.sql import query
 FIELDS = {"meter": str, "at": int, "value": float}
 
 
-def pipeline_of(aggregate: Aggregate, window: Any, **more: Any) -> Pipeline:
+def pipeline_of(aggregate: Aggregate, window: Any, **more: Any) -> PlannedPipeline:
     options = {
         "event_time": "at",
         "early_ms": 0,
         "lateness_ms": 2 * HOUR_MS,
         "table": Table("meters", ("meter",)),
     } | more
-    return Pipeline("meters", "test.Reading", "meter", window, {"result": aggregate}, **options)
+    return PlannedPipeline("meters", "test.Reading", "meter", window, {"result": aggregate}, **options)
 
 
 def records_of(readings: list[tuple[str, int, float | None]]) -> list[Record]:
@@ -34,7 +35,9 @@ def records_of(readings: list[tuple[str, int, float | None]]) -> list[Record]:
     ]
 
 
-def table_of(pipeline: Pipeline, readings: list[Any], batch: int = 10_000) -> dict[tuple[str, int], float | None]:
+def table_of(
+    pipeline: PlannedPipeline, readings: list[Any], batch: int = 10_000
+) -> dict[tuple[str, int], float | None]:
     log = records_of(readings)
     batches = [log[first : first + batch] for first in range(0, len(log), batch)]
     rows, late, _ = run_batches(pipeline, batches, FIELDS, restart=True, exhausted=True)

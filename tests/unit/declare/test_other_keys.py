@@ -8,6 +8,7 @@ import pytest
 from fluvial import Pipeline, Tumbling
 from fluvial.api.live import LiveRowEncoder
 from fluvial.avro.encoder import Encoder
+from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -64,7 +65,11 @@ async def test_the_api_reads_a_total_without_a_key():
 
 def test_live_rows_of_a_total_have_an_empty_key():
     stages = Stages(declaration(TOTAL))
-    deployment, upstream, downstream = stages.deployment, stages.new(READINGS.name), stages.new(TOTAL.repartition_topic)
+    deployment, upstream, downstream = (
+        stages.deployment,
+        stages.new(READINGS.name),
+        stages.new(TOTAL.result_topic + REPARTITION_SUFFIX),
+    )
     log = [*stages.log_of(READINGS.name, readings()[:1]), tick(END)]
     output = downstream.process(fetch(downstream, stages.copies_in(upstream, upstream.process(fetch(upstream, log)))))
     [encoded] = encode_output(output, downstream.plan, deployment.writers, {})

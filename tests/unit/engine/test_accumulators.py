@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluvial import Count, Distinct, First, Last, Max, Mean, Pipeline, Quantile, Session, StdDev, Table, Top, Tumbling
+from fluvial import Count, Distinct, First, Last, Max, Mean, Quantile, Session, StdDev, Table, Top, Tumbling
 from fluvial.engine.accumulators import UNUSED_TEXTS
 from fluvial.engine.layout import fields
 from fluvial.engine.open_windows import OUT_ROWS
@@ -14,6 +14,7 @@ from fluvial.engine.session_windows import FEWEST_STEPS
 from fluvial.engine.snapshots import SnapshotBuffer, load_table, store_table
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import Record, run
 from support.engine import batch_of, run_batches
 
@@ -21,15 +22,17 @@ TABLE = Table("tested", ("key",))
 FIELDS = {"key": str, "at": int, "value": float, "text": str}
 
 
-def pipeline_of(aggregates: dict[str, Any], window: Any, **more: Any) -> Pipeline:
-    return Pipeline("events", "test.Event", "key", window, aggregates, TABLE, event_time="at", lateness_ms=0, **more)
+def pipeline_of(aggregates: dict[str, Any], window: Any, **more: Any) -> PlannedPipeline:
+    return PlannedPipeline(
+        "events", "test.Event", "key", window, aggregates, TABLE, event_time="at", lateness_ms=0, **more
+    )
 
 
 def records_of(events: Any) -> list[Record]:
     return [Record(i, 1 << 60, "event", e[0].encode(), dict(zip(FIELDS, e, strict=True))) for i, e in enumerate(events)]
 
 
-def assert_equals_oracle(pipeline: Pipeline, log: list[Record], batch: int) -> None:
+def assert_equals_oracle(pipeline: PlannedPipeline, log: list[Record], batch: int) -> None:
     batches = [log[first : first + batch] for first in range(0, len(log), batch)]
     rows, _, _ = run_batches(pipeline, batches, FIELDS, exhausted=True)
     assert sorted(map(repr, rows)) == sorted(map(repr, run(pipeline, log, exhausted=True).rows))
@@ -68,7 +71,9 @@ def test_session_may_be_longer_than_the_tape() -> None:
 
 def test_one_record_closes_more_windows_of_a_key_than_the_output_holds() -> None:
     count = OUT_ROWS + 100
-    pipeline = Pipeline("events", "test.Event", "key", Tumbling(1), {"max": Max("value")}, TABLE, event_time="at")
+    pipeline = PlannedPipeline(
+        "events", "test.Event", "key", Tumbling(1), {"max": Max("value")}, TABLE, event_time="at"
+    )
     events = [("a", at, float(at), None) for at in range(count)] + [("a", 10**6, 0.0, None)]
 
     rows, _, _ = run_batches(pipeline, [records_of(events)], FIELDS)

@@ -34,6 +34,7 @@ from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import Deployment, encoded
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -59,7 +60,7 @@ MINUTE = Pipeline(
 def latest_pipelines(draw: st.DrawFn) -> Pipeline:
     is_rekeyed = draw(st.booleans())
     every = {"value": Last("value"), "item": Last("item"), "mean": Mean("sequence"), "b": Count(where=FILTERS[1])}
-    return Pipeline(
+    return PlannedPipeline(
         source="events",
         event="test.Event",
         event_time="at",
@@ -109,7 +110,9 @@ def test_engine_and_replay_write_the_rows_of_the_oracle(log: Any, data: st.DataO
 
 
 def test_duplicate_does_not_replace_any_of_many_events_with_the_same_time() -> None:
-    pipeline = Pipeline("events", "test.Event", "device", Latest(), table="t", event_time="at", identity="sequence")
+    pipeline = PlannedPipeline(
+        "events", "test.Event", "device", Latest(), table="t", event_time="at", identity="sequence"
+    )
     aggregation, offset = Aggregation(pipeline, partition=0), 0
     for time in (1, 2):
         events = [dict.fromkeys(FIELDS) | {"device": "a", "at": time, "sequence": n} for n in range(1_000)]

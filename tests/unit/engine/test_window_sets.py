@@ -6,15 +6,15 @@ from dataclasses import replace
 import pytest
 
 from fluvial.declare.durations import HOUR_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Tumbling
 from fluvial.engine.windows import Aggregation
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.oracle import Record, run
 from support.engine import batch_of, run_batches
 
 FIELDS = {"device": str, "at": int, "sequence": int, "value": float}
-HOURS = Pipeline(
+HOURS = PlannedPipeline(
     source="events", event="test.Event", event_time="at", key=("device",), window=Tumbling(HOUR_MS),
     identity=("sequence", "value"), aggregates=("count",), early_ms=0, table=Table("hours", ("device",)),
 )  # fmt: skip

@@ -10,29 +10,29 @@ from hypothesis import strategies as st
 
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
+from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Calendar, Hopping, Session, Tumbling, Window
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import event_topic_of, lineage
 from fluvial.producers.ticks import NO_TICK, LatestTimes, closing_instant, completion_ticks
-from fluvial.stream_apps.shipped import (
+from fluvial.transport.partitioner import partition_for
+from fluvial.verify.oracle.oracle import Record, run
+from support.shipped import (
     AUTHOR_SESSIONS,
-    DECLARATION,
     HASHTAG_MINUTE,
     NETWORK_MINUTE,
+    PIPELINES,
     SENSOR_HOUR,
     SENSOR_MINUTE,
     TRENDING_HOUR,
 )
-from fluvial.transport.partitioner import partition_for
-from fluvial.verify.oracle.oracle import Record, run
 
-SHIPPED = DECLARATION.pipelines
 TIMES = st.integers(-(10**13), 10**14)
 
 
-def closing(pipeline: Pipeline, t: int, topic: str, pipelines: Sequence[Pipeline] = SHIPPED) -> int:
+def closing(pipeline: PlannedPipeline, t: int, topic: str, pipelines: Sequence[PlannedPipeline] = PIPELINES) -> int:
     assert event_topic_of(pipeline, pipelines) == topic
     return int(closing_instant(np.array([t]), lineage(pipeline, pipelines))[0])
 
@@ -47,13 +47,15 @@ def closing(pipeline: Pipeline, t: int, topic: str, pipelines: Sequence[Pipeline
         (SENSOR_HOUR, 5, HOUR_MS + MINUTE_MS),
     ],
 )
-def test_tumbling_window_closes_at_its_end_plus_lateness(pipeline: Pipeline, t: int, instant: int) -> None:
+def test_tumbling_window_closes_at_its_end_plus_lateness(pipeline: PlannedPipeline, t: int, instant: int) -> None:
     assert closing(pipeline, t, "iot.readings") == instant
 
 
 @given(TIMES)
 def test_last_of_several_hopping_windows_counts(t: int) -> None:
-    hopping = Pipeline("a", "E", ("k",), Hopping(60, 20), ("count",), Table("h", ("k",)), lateness_ms=7, early_ms=0)
+    hopping = PlannedPipeline(
+        "a", "E", ("k",), Hopping(60, 20), ("count",), Table("h", ("k",)), lateness_ms=7, early_ms=0
+    )
     last = max(s + 60 for s in range(t // 20 * 20 - 60, t // 20 * 20 + 61, 20) if s <= t < s + 60)
     assert closing(hopping, t, "a", [hopping]) == last + 7
 
@@ -83,11 +85,11 @@ def test_windows_of_an_upstream_pipeline_close_first(t: int) -> None:
 @given(TIMES, st.integers(1, 4), st.integers(0, 100), st.integers(0, 100))
 def test_rows_of_hopping_windows_announce_less(t: int, hops: int, lateness: int, behind: int) -> None:
     table = Table("first", ("k",))
-    first = Pipeline(
+    first = PlannedPipeline(
         "a", "E", ("k",), Hopping(20 * hops, 20), ("count",), table, time="partition", lateness_ms=lateness, early_ms=0
     )
-    rekey = Rekey(first.result_topic, "b", "F", ("k", "window_start", "count"), ("k",))
-    second = Pipeline(
+    rekey = PlannedRekey(first.result_topic, "b", "F", ("k", "window_start", "count"), ("k",))
+    second = PlannedPipeline(
         "b", "F", ("k",), Tumbling(100), ("count",), Table("second", ("k",)), time="partition", lateness_ms=behind,
         early_ms=0, upstream=(rekey,),
     )  # fmt: skip
@@ -106,7 +108,7 @@ def test_rows_of_hopping_windows_announce_less(t: int, hops: int, lateness: int,
 def test_sensors_get_a_tick_per_key_and_one_per_partition_with_events(latest: dict[str, int], partitions: int) -> None:
     keys = spans_from_strings(list(latest))
     times = np.array(list(latest.values()))
-    made = completion_ticks(keys, times, "iot.readings", SHIPPED, partitions)
+    made = completion_ticks(keys, times, "iot.readings", PIPELINES, partitions)
     expected = times // HOUR_MS * HOUR_MS + HOUR_MS + MINUTE_MS
     expected = np.maximum(expected, times // MINUTE_MS * MINUTE_MS + 2 * MINUTE_MS)
     assert made.key_instant.tolist() == expected.tolist()
@@ -117,7 +119,7 @@ def test_sensors_get_a_tick_per_key_and_one_per_partition_with_events(latest: di
 
 
 def test_posts_get_a_tick_in_every_partition() -> None:
-    made = completion_ticks(spans_from_strings(["a"]), np.array([HOUR_MS + 1]), "social.posts", SHIPPED, 8)
+    made = completion_ticks(spans_from_strings(["a"]), np.array([HOUR_MS + 1]), "social.posts", PIPELINES, 8)
     own = int(partition_for(made.keys, 8)[0])
     trending = 2 * HOUR_MS + MINUTE_MS
     assert made.key_instant.tolist() == [HOUR_MS + 1 + 35 * MINUTE_MS]
@@ -128,7 +130,7 @@ def test_posts_get_a_tick_in_every_partition() -> None:
 
 
 READINGS = st.lists(st.tuples(st.sampled_from("ab"), st.integers(-200, 200)), min_size=1, max_size=12)
-TINY = Pipeline(
+TINY = PlannedPipeline(
     "iot.readings", "E", ("sensor_id",), Tumbling(10), ("count",), Table("tumbling", ("sensor_id",)),
     lateness_ms=5, idle_timeout_ms=1_000, early_ms=0,
 )  # fmt: skip
@@ -141,7 +143,7 @@ TINY_ONES = [
 ]
 
 
-def left_open(readings: list[tuple[str, int]], pipelines: Sequence[Pipeline], earlier: int = 0) -> list[str]:
+def left_open(readings: list[tuple[str, int]], pipelines: Sequence[PlannedPipeline], earlier: int = 0) -> list[str]:
     """Return the pipelines in which the oracle has an open window after a completed import."""
     latest: dict[str, int] = {}
     for sensor, t in readings:
@@ -168,13 +170,13 @@ def test_oracle_has_no_open_window_after_the_ticks(readings: list[tuple[str, int
 
 @given(READINGS, st.sampled_from(TINY_ONES))
 def test_oracle_has_an_open_window_if_the_ticks_are_a_millisecond_earlier(
-    readings: list[tuple[str, int]], pipeline: Pipeline
+    readings: list[tuple[str, int]], pipeline: PlannedPipeline
 ) -> None:
     assert left_open(readings, [pipeline], earlier=1) == [pipeline.name]
 
 
 def test_empty_import_needs_no_ticks() -> None:
-    made = completion_ticks(spans_from_strings([]), np.zeros(0, np.int64), "iot.readings", SHIPPED, 2)
+    made = completion_ticks(spans_from_strings([]), np.zeros(0, np.int64), "iot.readings", PIPELINES, 2)
     assert len(made.keys) == 0
     assert made.partition_instant.tolist() == [NO_TICK, NO_TICK]
     assert isinstance(AUTHOR_SESSIONS.window, Session)

@@ -31,9 +31,10 @@ from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import table_spec
 from fluvial.query import QueryTable, TimeRange, describe_tables, plan
 from fluvial.query.plan import QUANTILES, limited, limits
-from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
+from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.verify.oracle.sketches import quantile
 from support.running_sink import CATALOG, SCHEMA_ID, encoded, minute_columns
+from support.shipped import SENSOR_MINUTE
 
 HOUR = TimeRange(datetime(2026, 3, 1, 12, tzinfo=UTC), datetime(2026, 3, 1, 13, tzinfo=UTC))
 ALL = ("count", "min", "max", "p50", "p95", "p99")

@@ -17,17 +17,9 @@ from fluvial.engine.windows import Aggregation, StageBatch
 from fluvial.producers.ticks import NO_TICK, completion_ticks
 from fluvial.stream_apps.operators.copy.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.operators.protocol import Copies, Flow, StageOutput
-from fluvial.stream_apps.shipped import (
-    AUTHOR_SESSIONS,
-    DECLARATION,
-    HASHTAG_COUNTS,
-    HASHTAG_MINUTE,
-    NETWORK_MINUTE,
-    POSTS_BY_HASHTAG,
-    POSTS_BY_NETWORK,
-    TRENDING_HOUR,
-)
+from fluvial.stream_apps.shipped import HASHTAG_COUNTS, POSTS_BY_HASHTAG, POSTS_BY_NETWORK
 from fluvial.transport.partitioner import partition_for
+from support.shipped import AUTHOR_SESSIONS, HASHTAG_MINUTE, NETWORK_MINUTE, PIPELINES, TRENDING_HOUR
 
 PARTITIONS = 3
 POSTS = st.lists(
@@ -90,7 +82,7 @@ def open_after(posts: Sequence[Post], earlier: int) -> dict[str, int]:
         spans_from_strings(list(latest)),
         np.array(list(latest.values())),
         "social.posts",
-        DECLARATION.pipelines,
+        PIPELINES,
         PARTITIONS,
     ).partition_instant
     topics = []

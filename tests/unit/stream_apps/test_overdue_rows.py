@@ -7,11 +7,11 @@ from hypothesis import strategies as st
 from fluvial import Declaration
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.windows import Aggregation
-from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.verify.oracle.comparison import bits
 from fluvial.verify.oracle.oracle import run
 from support.engine import batch_of, rows_of
 from support.logs import FIELDS, WINDOWS, batchings, cut, logs, pipelines, pipelines_with_named_aggregates
+from support.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from support.stages import Stages, fetch, tick
 
 TOPIC = "iot.readings"

@@ -9,18 +9,18 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
-from fluvial.declare.pipelines import Pipeline
 from fluvial.engine.snapshots import arrays_of
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
-from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
+from support.shipped import SENSOR_HOUR, SENSOR_MINUTE
 
 SCHEMA = load_schema("fluvial.iot.SensorReading")
 MINUTE = 60_000
 
 
-def stage_of(*pipelines: Pipeline) -> PartitionStage:
+def stage_of(*pipelines: PlannedPipeline) -> PartitionStage:
     decoder = Decoder(SCHEMA, StaticSchemas({1: SCHEMA}))
     limit = DeadLetterLimit(ratio=1.0, run=1_000)
     return PartitionStage(plan_topics(pipelines)["iot.readings"], 0, decoder, limit=limit, max_ahead_ms=0)

@@ -35,8 +35,8 @@ def new_encoder(
     Raises:
         SchemaError, ProvisioningError, TransportError: a schema or topic is missing, or a server does not answer.
     """
-    plan = replace(plan, forwards={pipeline.name: tuple(readers)})
-    rekeyed = {rekey.topic for rekey in plan.forwards[pipeline.name]}
+    plan = plan.for_pipeline(pipeline, readers, plan.alerts.get(pipeline.name, ()))
+    rekeyed = plan.rekeyed_topics
     schemas = {topic: catalog.schema_of(topic) for topic in (pipeline.result_topic, *rekeyed)}
     encoders = {
         topic: Encoder(schema, registry.schema_id(f"{topic}-value", schema)) for topic, schema in schemas.items()

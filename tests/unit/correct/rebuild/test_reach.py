@@ -6,16 +6,17 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial import Calendar, Hopping, Increase, Pipeline, Session, Topic, Tumbling
+from fluvial import Calendar, Hopping, Increase, Session, Topic, Tumbling
 from fluvial.correct.rebuild.reach import Cut, cut_of_history, cut_of_rows, horizon_of
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.transport.deployment import Horizon
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 READINGS = Topic("readings", event="fluvial.iot.SensorReading", key="sensor_id")
 
 
-def pipeline(window, **more) -> Pipeline:
-    return Pipeline(source=READINGS, key="sensor_id", window=window, table="t", **more)
+def pipeline(window, **more) -> PlannedPipeline:
+    return PlannedPipeline(source=READINGS, key="sensor_id", window=window, table="t", **more)
 
 
 def cut_at(instant: int) -> Cut:
@@ -66,6 +67,6 @@ def test_increase_needs_a_remaining_reading_before_its_first_window() -> None:
 
 def test_a_rollup_begins_with_its_first_window_of_complete_rows() -> None:
     minutes = pipeline(Tumbling(MINUTE))
-    hours = Pipeline(source=minutes, key=(), window=Tumbling(HOUR), table="hours")
+    hours = PlannedPipeline(source=minutes, key=(), window=Tumbling(HOUR), table="hours")
     for complete_from, expected in ((HOUR, HOUR), (HOUR + MINUTE, 2 * HOUR)):
         assert horizon_of(hours, cut_of_rows(Horizon(0, complete_from)), minutes).complete_from == expected

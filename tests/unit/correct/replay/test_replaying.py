@@ -12,9 +12,9 @@ from fluvial.aggregates import Increase
 from fluvial.correct.replay.drivers.choice import new_driver
 from fluvial.correct.replay.drivers.task import ReplayedRows, ReplayTask
 from fluvial.correct.replay.ranges import ALL_PARTITIONS, Lateness, WindowRange, event_times, overlapping_windows
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Session, Tumbling
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
 from fluvial.verify.oracle.oracle import Oracle, Record, run
 from support.engine import batch_of, rows_of
@@ -90,7 +90,7 @@ def test_replay_can_start_just_before_the_range(window: str) -> None:
 def test_replay_continues_from_the_reading_before_the_range_unless_that_may_be_deleted(
     first_offset: int, expected_steps: dict[Any, float]
 ) -> None:
-    pipeline = Pipeline(
+    pipeline = PlannedPipeline(
         "events",
         "test.Event",
         "device",
@@ -173,7 +173,7 @@ def test_replay_across_partitions_combines_the_events_of_a_key(window: str) -> N
     holds()
 
 
-def closed_anywhere(clocks: list[Oracle], p: Pipeline, row: dict[str, Any]) -> float:
+def closed_anywhere(clocks: list[Oracle], p: PlannedPipeline, row: dict[str, Any]) -> float:
     """Return C of the partition with the key's greatest time, or, with partition time, the least C."""
     known = [(c, c.keys[key]) for c in clocks if (key := tuple(row[f] for f in p.key)) in c.keys]
     if p.time == "partition":
@@ -190,15 +190,15 @@ def test_range_is_extended_to_overlapping_windows(window: Any, wanted: tuple[int
     assert (span.begin, span.end) == wanted
 
 
-def pipeline_of(window: Any) -> Pipeline:
-    from fluvial.stream_apps.shipped import AUTHOR_SESSIONS, SENSOR_MINUTE
+def pipeline_of(window: Any) -> PlannedPipeline:
+    from support.shipped import AUTHOR_SESSIONS, SENSOR_MINUTE
 
     if isinstance(window, Session):
         return replace(AUTHOR_SESSIONS, window=window)
     return replace(SENSOR_MINUTE, window=window)
 
 
-def spans(pipeline: Pipeline) -> st.SearchStrategy[WindowRange]:
+def spans(pipeline: PlannedPipeline) -> st.SearchStrategy[WindowRange]:
     ranges = st.tuples(st.integers(-40, 120), st.one_of(st.integers(1, 60), st.just(10_000)))
     window = pipeline.window
     return ranges.map(lambda r: overlapping_windows(pipeline, stretch(window, r[0]), stretch(window, r[0] + r[1])))

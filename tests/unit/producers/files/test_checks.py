@@ -14,7 +14,7 @@ from fluvial.avro.schema import load_schema
 from fluvial.cli import build_app
 from fluvial.columnar.records import Spans
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder
@@ -24,9 +24,9 @@ from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.ticks import TIME_PROBE, broker_clock, completion_ticks
 from fluvial.run import importing
 from fluvial.stream_apps.import_check import ImportCheck
-from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from fluvial.transport.publisher import ProducerRecord
 from support.importing import POST, READING, open_source, plan
+from support.shipped import SENSOR_MINUTE
 
 NOW = datetime(2026, 12, 16, tzinfo=UTC)
 NOW_MS = round(NOW.timestamp() * 1000)
@@ -59,7 +59,7 @@ class Publisher:
         pass
 
 
-def check(pipelines: Sequence[Pipeline], topic: str = "iot.readings") -> ImportCheck:
+def check(pipelines: Sequence[PlannedPipeline], topic: str = "iot.readings") -> ImportCheck:
     return ImportCheck(plan_topics(pipelines)[topic], max_ahead_ms=300_000, clock_ms=lambda: NOW_MS)
 
 

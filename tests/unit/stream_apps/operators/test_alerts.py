@@ -15,14 +15,15 @@ from hypothesis import strategies as st
 from fluvial.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.columnar.records import EventColumns, Spans
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Declaration
 from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
 from fluvial.errors import CheckpointError, PipelineError
 from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.operators.alerts.operator import Columns, Origin, RowRule
 from fluvial.stream_apps.operators.alerts.state import series_key
-from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
+from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.verify.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
@@ -30,6 +31,7 @@ from fluvial.verify.oracle.oracle import run
 from support import large_stages
 from support.alert_rules import bounded, changes_of, evaluate, row_rules, silence_records, z_scores
 from support.logs import FIELDS, batchings, cut, logs, pipelines
+from support.shipped import SENSOR_MINUTE
 
 HOUR, DAY = 3_600_000, 86_400_000
 
@@ -89,7 +91,7 @@ def columns(rows: Sequence[AlertRow]) -> tuple[Columns, Any]:
     return held, np.array([THREE.index(r.key[0]) for r in rows], np.int64)
 
 
-ONE_KEY = Pipeline(
+ONE_KEY = PlannedPipeline(
     **{f: getattr(SENSOR_MINUTE, f) for f in SENSOR_MINUTE.__slots__ if f not in ("key",)}, key=("device",)
 )
 
@@ -215,7 +217,7 @@ def test_rule_that_matches_no_pipeline_is_rejected(rules: list[AlertRule], says:
         Catalog([DECLARATION, Declaration(alerts=tuple(rules))])
 
 
-def chosen(rule: AlertRule, pipeline: Pipeline, key: tuple[str, ...]) -> bool:
+def chosen(rule: AlertRule, pipeline: PlannedPipeline, key: tuple[str, ...]) -> bool:
     return all(fnmatchcase(key[pipeline.key.index(f)], pattern) for f, pattern in rule.where)
 
 

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from fluvial.declare.alert_rules import AlertRule, Condition, RateOfChange, Silence, Threshold, ZScore
-from fluvial.stream_apps.shipped import SENSOR_HOUR
 from fluvial.verify.oracle.alerts import AlertChange
 from fluvial.verify.oracle.oracle import Record
 from support.alert_rules import evaluate
+from support.shipped import SENSOR_HOUR
 
 DATA = Path(__file__).parents[3] / "data"
 FIELDS: dict[str, type] = {"sensor_id": str, "metric": str, "event_time": int, "value": float, "sequence": int}

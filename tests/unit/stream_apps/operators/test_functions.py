@@ -7,7 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluvial import Computed, Pipeline, Table, Tumbling
+from fluvial import Computed, Table, Tumbling
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas
 from fluvial.columnar.columns import doubles, longs, spans_from_strings
@@ -16,6 +16,7 @@ from fluvial.engine.layout import EVENT
 from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError, PipelineError, SchemaError
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.plan.row_schemas import result_schema
 from fluvial.provision.tables import table_spec
@@ -39,7 +40,7 @@ ORDER = {
         {"name": "paid", "type": "boolean"},
     ],
 }
-PAID = Pipeline(
+PAID = PlannedPipeline(
     source="orders",
     event="Order",
     key=("store", "kind"),
@@ -60,7 +61,7 @@ EVERY = replace(PAID, key=("store",), value=None, aggregates=("count",), distinc
                 table=Table("every", ("store",)))  # fmt: skip
 
 
-def stage_of(*pipelines: Pipeline) -> PartitionStage:
+def stage_of(*pipelines: PlannedPipeline) -> PartitionStage:
     limit = DeadLetterLimit(ratio=1.0, run=1_000)
     decoder = Decoder(ORDER, StaticSchemas({1: ORDER}))
     return PartitionStage(plan_topics(pipelines)["orders"], 0, decoder, limit=limit, max_ahead_ms=0)
@@ -114,7 +115,7 @@ def test_a_stage_that_restarts_has_the_oracle_s_rows_and_ledger() -> None:
     assert ledger["late"] > 0
 
 
-def restarted(stage: PartitionStage, *pipelines: Pipeline) -> PartitionStage:
+def restarted(stage: PartitionStage, *pipelines: PlannedPipeline) -> PartitionStage:
     snapshot = stage.state(stage.snapshot_buffer())
     for part in snapshot["components"].values():
         part["arrays"] = arrays_of(part["arrays"])

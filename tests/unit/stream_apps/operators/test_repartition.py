@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fluvial import Pipeline, Tumbling
+from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.errors import CheckpointError
 from fluvial.stream_apps.operators.copy import repartition
 from support.engine import rows_of
@@ -38,7 +39,7 @@ def test_copies_of_a_restart_and_of_a_zombie_count_once_without_an_identity():
     successor = stages.restart(zombie)
     for stage, first, end in [(zombie, 20, 50), (successor, 20, 30), (zombie, 50, 60), (successor, 30, None)]:
         copies += stages.copies_in(stage, stage.process(fetch(stage, log, first, end)))
-    downstream = stages.new(TOTAL.repartition_topic)
+    downstream = stages.new(TOTAL.result_topic + REPARTITION_SUFFIX)
     rows = final_rows(downstream, copies[:55])
     downstream = stages.restart(downstream)
     rows += final_rows(downstream, copies)
@@ -55,7 +56,7 @@ def test_a_new_generation_ignores_the_copies_and_ticks_of_the_old_one():
         copies += stages.copies_in(
             stage, stage.process(fetch(stage, [*stages.log_of(READINGS.name, EVENTS), tick(END)]))
         )
-    rows = final_rows(stages.new(TOTAL.repartition_topic, 1), copies)
+    rows = final_rows(stages.new(TOTAL.result_topic + REPARTITION_SUFFIX, 1), copies)
     assert differences((), rows, expected_rows(gas, EVENTS, "SELECT * FROM readings WHERE medium = 'gas'")) == []
 
 
@@ -75,7 +76,7 @@ def test_history_after_a_tick_of_the_present_is_not_late_in_a_backlog(monkeypatc
     stage, copies = stages.new(READINGS.name), []
     for first in range(0, len(log), 5):
         copies += stages.copies_in(stage, stage.process(fetch(stage, log, first, first + 5), len(log)))
-    rows = final_rows(stages.new(TOTAL.repartition_topic), copies)
+    rows = final_rows(stages.new(TOTAL.result_topic + REPARTITION_SUFFIX), copies)
     assert sum(row["count"] for row in rows) == len(EVENTS)
 
 
@@ -114,7 +115,7 @@ def test_a_rollup_that_is_added_later_gets_all_rows_while_its_source_continues(l
     assert len(stage.branches) == 1
     copies += after.copies_in(stage, stage.process(fetch(stage, log, 75)))
 
-    rows = final_rows(after.new(ROLLUP.repartition_topic), copies)
+    rows = final_rows(after.new(ROLLUP.result_topic + REPARTITION_SUFFIX), copies)
     expected = expected_rows(replace(TOTAL, window=ROLLUP.window), EVENTS)
     assert [(r["window_start"], r["sum"]) for r in rows] == sorted((r["window_start"], r["count"]) for r in expected)
 

@@ -7,11 +7,11 @@ from typing import Any
 import pytest
 
 from fluvial.columnar.columns import spans_from_strings
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Session, Tumbling
 from fluvial.log.replays import DONE, PARTIAL
 from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.placement import Placement
 from fluvial.transport.partitioner import partition_for
 from fluvial.verify.audit.partitioners import crc32_partition, explain_placement, fnv1a_partition
@@ -22,7 +22,7 @@ from fluvial.verify.oracle.recompute import Recompute, WindowStarts
 from fluvial.verify.oracle.split_windows import CombiningReplay, find_split_windows
 
 KEYS = [b"meter-%d" % number for number in range(60)]
-SECONDS = Pipeline(
+SECONDS = PlannedPipeline(
     source="readings",
     event="test.Reading",
     key=("id",),
@@ -81,7 +81,9 @@ def test_message_escapes_the_key_and_counts_other_record_keys() -> None:
         (SESSIONS, None, None, Damage(10, 7_601, {1: 40})),
     ],
 )
-def test_damage(pipeline: Pipeline, until_ms: int | None, complete_from_ms: int | None, expected: Damage) -> None:
+def test_damage(
+    pipeline: PlannedPipeline, until_ms: int | None, complete_from_ms: int | None, expected: Damage
+) -> None:
     assert assess_damage(pipeline, KeyOverlap(1, {}, until_ms), PLACEMENTS, complete_from_ms) == expected
 
 
@@ -110,7 +112,7 @@ def test_only_a_complete_replay_across_partitions_corrects_the_damage(change: di
     assert Damage(2_500, 7_501, {1: 40}).is_corrected_by(SimpleNamespace(**replay | change), SECONDS) == (not change)
 
 
-def recompute(pipeline: Pipeline, *times_by_partition: list[int]) -> list[Recompute]:
+def recompute(pipeline: PlannedPipeline, *times_by_partition: list[int]) -> list[Recompute]:
     """Return the recomputed partitions with events of one key at these times; all windows are closed."""
     parts = []
     for partition, times in enumerate(times_by_partition):
@@ -156,5 +158,5 @@ def test_row_of_a_replay_is_compared_with_all_partitions(count: int, ends: dict[
         (SESSIONS, ([0, 200, 900], [100]), [0, 100, 200]),
     ],
 )
-def test_key_that_moves_between_windows_is_not_split(pipeline: Pipeline, times: Any, starts: list[int]) -> None:
+def test_key_that_moves_between_windows_is_not_split(pipeline: PlannedPipeline, times: Any, starts: list[int]) -> None:
     assert sorted(start for _, start in find_split_windows(pipeline, recompute(pipeline, *times))) == starts

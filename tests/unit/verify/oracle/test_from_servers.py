@@ -10,9 +10,9 @@ import fastavro
 import pytest
 from confluent_kafka import Producer
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Tumbling
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.comparison import as_table, compare
 from fluvial.verify.oracle.from_kafka import decode, parse, run_oracle
 from fluvial.verify.oracle.oracle import Record
@@ -29,7 +29,7 @@ READING = {
     ],
 }
 WITH_SITE = READING | {"fields": [*READING["fields"], {"name": "site", "type": "string", "default": "here"}]}
-PIPELINE = Pipeline(
+PIPELINE = PlannedPipeline(
     source="readings",
     event="Reading",
     key=("sensor",),

@@ -6,9 +6,9 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Session, Tumbling
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.comparison import OFFSET_BITS, AuditContext, FoundRow, TableComparison
 from fluvial.verify.oracle.oracle import Row, run
 from fluvial.verify.oracle.recompute import Recompute, Sample, WindowStarts, every_key
@@ -147,7 +147,7 @@ def one_final_row() -> tuple[Log, Row]:
     from fluvial.verify.oracle.oracle import Record
     from support.logs import FIELDS
 
-    pipeline = Pipeline(
+    pipeline = PlannedPipeline(
         source="events", event="test.Event", key=("device",), window=Tumbling(10), aggregates=("count",),
         table=Table("tens", ("device",)), event_time="at", lateness_ms=0, early_ms=0,
     )  # fmt: skip

@@ -6,13 +6,14 @@ from typing import Any
 
 import pytest
 
-from fluvial.declare.pipelines import UPSTREAM_IDENTITY, Pipeline, Rekey
+from fluvial.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Session, Tumbling
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.verify.oracle.oracle import DeadRecord, OracleResult, Record, Row, run
 
 # Small numbers make every case easy to check: windows of 10 ms, a lateness of 5, and an idle timeout of 100.
-SENSORS = Pipeline(
+SENSORS = PlannedPipeline(
     source="iot.readings",
     event="fluvial.iot.SensorReading",
     key=("sensor_id", "metric"),
@@ -28,10 +29,10 @@ SENSORS = Pipeline(
 BY_PARTITION = replace(SENSORS, time="partition")
 HOPS = replace(SENSORS, window=Hopping(size_ms=20, hop_ms=10))
 SESSIONS = replace(SENSORS, window=Session(gap_ms=10))
-TAGS = Rekey(
+TAGS = PlannedRekey(
     "social.posts", "social.hashtags", "fluvial.social.Hashtag", ("network",), ("hashtag",), "hashtags", "hashtag"
 )
-REKEYED = Pipeline(
+REKEYED = PlannedPipeline(
     source="social.hashtags",
     event="fluvial.social.Hashtag",
     key=("hashtag",),
@@ -74,7 +75,7 @@ def bad() -> Entry:
     return "bad", {}
 
 
-def ran(pipeline: Pipeline, *entries: Entry, **how: Any) -> OracleResult:
+def ran(pipeline: PlannedPipeline, *entries: Entry, **how: Any) -> OracleResult:
     records = [Record(offset=i, timestamp=0, kind=kind, **what) for i, (kind, what) in enumerate(entries)]  # type: ignore[arg-type]
     return run(pipeline, records, **how)
 

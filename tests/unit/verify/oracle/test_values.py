@@ -5,14 +5,15 @@ from typing import Any
 
 import pytest
 
-from fluvial.declare.pipelines import AGGREGATES, Pipeline
+from fluvial.declare.pipelines import AGGREGATES
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Tumbling
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.aggregates import aggregate
 from fluvial.verify.oracle.series import HeldEvent, Series
 from fluvial.verify.oracle.sketches import distinct, quantile, xxh64
 
-EVERYTHING = Pipeline(
+EVERYTHING = PlannedPipeline(
     source="s",
     event="E",
     key=("k",),

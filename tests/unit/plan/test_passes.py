@@ -1,0 +1,73 @@
+"""The planner keeps its results apart from declarations, and its passes produce the steps of each topic."""
+
+import inspect
+import pkgutil
+from dataclasses import replace
+
+import pytest
+
+from fluvial import AlertRule, Pipeline, Rekey, Silence, Tumbling
+from fluvial.errors import PipelineError
+from fluvial.plan import passes, planner, plans
+from fluvial.plan.drafts import Placement
+from fluvial.plan.graph import Catalog
+from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.steps import AlertStep, CopyEventsStep, CopyRowsStep, JoinInputStep, JoinStep, Step, WindowStep
+from support.joins import HOUR, ORDERS, PAYMENTS, STORE_HOUR, declare
+
+STORES = Pipeline(ORDERS, key="store", window=Tumbling(HOUR), table="stores")
+TOTAL = replace(STORES, key=(), table="total")
+COPIES = Rekey(ORDERS, "copies", "trade.Copy", ("store", "event_time"), "store")
+
+
+def test_only_planned_types_have_what_the_planner_derives():
+    [planned] = Catalog([declare(TOTAL)]).pipelines
+    assert (type(planned), type(planned.rekey)) == (PlannedPipeline, PlannedRekey)
+    assert (planned.source, planned.identity) == ("fluvial.total.repartition", ("number",))
+    assert (TOTAL.source, TOTAL.identity) == (ORDERS.name, ())
+    assert not hasattr(TOTAL, "rekey")
+
+
+def test_released_arguments_are_accepted():
+    assert replace(STORES, topic_prefix="", identity_scope=(), integer_keys=("store",)) == STORES
+    assert replace(COPIES, selection=None, row_key=(), join=None, preview_ms=0) == COPIES
+    with pytest.raises(PipelineError, match="the planner derives selection"):
+        replace(COPIES, selection=STORES)
+
+
+def test_each_topic_gets_its_steps_in_order():
+    rollup = Pipeline(STORES, key=(), window=Tumbling(HOUR), table="rollup")
+    rule = AlertRule("quiet", "stores", Silence(HOUR))
+    by_topic = Catalog([declare(rollup, STORE_HOUR, TOTAL, alerts=rule)]).plans()
+    steps = by_topic[ORDERS.name].steps
+    assert [type(step) for step in steps] == [CopyEventsStep, JoinInputStep, WindowStep]
+    assert [type(step) for step in steps[-1].followers] == [CopyRowsStep, AlertStep]
+    both_sides = by_topic["fluvial.store_hour.join"]
+    assert [type(step) for step in both_sides.steps] == [JoinStep]
+    assert both_sides.upstream_topics == (ORDERS.name, PAYMENTS.name)
+
+
+def test_a_new_kind_of_step_needs_only_a_pass(monkeypatch):
+    class SampleStep(Step):
+        name = "sample"
+        output_topics = ("samples",)
+
+    def place_samples(_workload):
+        yield Placement(ORDERS.name, ORDERS.event_time, SampleStep())
+
+    monkeypatch.setattr(plans, "STEP_PASSES", (*planner.STEP_PASSES, place_samples))
+    assert Catalog([declare(STORES)]).plans()[ORDERS.name].output_topics == ("fluvial.stores", "samples")
+
+
+def test_copies_of_copies_are_refused():
+    again = replace(COPIES, source="copies", topic="again")
+    with pytest.raises(PipelineError, match="again is rekeyed from copies, which is rekeyed itself"):
+        Catalog([declare(Pipeline("again", key="store", window=Tumbling(HOUR), upstream=(COPIES, again), table="t"))])
+
+
+def test_each_file_is_a_listed_pass_that_shows_its_input_and_output():
+    listed = {*planner.GRAPH_PASSES, *planner.PIPELINE_PASSES, *planner.STEP_PASSES} - {planner.plan_pipelines}
+    assert {run.__name__ for run in listed} == {module.name for module in pkgutil.iter_modules(passes.__path__)}
+    for run in listed:
+        assert "\nInput: " in inspect.getmodule(run).__doc__
+        assert "\nOutput: " in inspect.getmodule(run).__doc__
