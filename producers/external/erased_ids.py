@@ -4,7 +4,6 @@ They are entries of the list of erased records, as salted hashes. An entry names
 field, so it outlives changes of the declaration.
 """
 
-import hashlib
 import re
 import secrets
 import time
@@ -21,7 +20,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_fields
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.erased import erased_list
+from fluvial.transport.erased import erased_list, hash_id
 
 _ENTRY = "source_ids"
 _WHOLE_NUMBER = re.compile(rb"(-?[0-9]+)\.0*")
@@ -130,11 +129,6 @@ def list_ids(column: Column) -> tuple[I64, Sequence[bytes | None]]:
     if isinstance(column, Longs):
         return rows[column.valid], [b"%d" % number for number in column.values[column.valid].tolist()]
     return (rows, column.tolist()) if isinstance(column, Spans) else (rows[:0], [])
-
-
-def hash_id(salt: str, text: bytes) -> str:
-    """Return what is stored instead of an id."""
-    return hashlib.blake2b(text, digest_size=16, salt=bytes.fromhex(salt)).hexdigest()
 
 
 def read_erased_ids(kafka: KafkaSettings, topic: Topic) -> list[ErasedIds]:

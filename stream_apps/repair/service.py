@@ -8,7 +8,7 @@ from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from fluvial.columnar.records import RecordColumns, before_offset
+from fluvial.columnar.records import before_offset
 from fluvial.diagnostics import failpoints
 from fluvial.engine.layout import Table
 from fluvial.errors import FluvialError, PublishError
@@ -18,6 +18,7 @@ from fluvial.stream_apps.repair.corrections import CorrectionEncoder, Encoded
 from fluvial.stream_apps.repair.protocol import Correction, Job, Outcome
 from fluvial.stream_apps.repair.slices import Offsets, Read, Surroundings, resume
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.transport.fetch import FetchedBatch
 
 log = logging.getLogger(__name__)
 
@@ -31,12 +32,6 @@ RETRY_SECONDS = 10.0
 BUSY_SHARE = 0.1
 
 
-class LogBatch(Protocol):
-    """Consecutive records, parsed by the thread that processes them."""
-
-    def columns(self) -> RecordColumns: ...
-
-
 class RepairLog(Protocol):
     """Where repairs read. Its methods may run concurrently, and raise a `FluvialError` if a server does not answer."""
 
@@ -46,7 +41,7 @@ class RepairLog(Protocol):
     async def seek(self, topic: str, partition: int, timestamp_ms: int) -> int:
         """Return the greatest offset before which all records are known to be older than a timestamp."""
 
-    def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[LogBatch]:
+    def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[FetchedBatch]:
         """Yield the records of an available range. The last batch may extend beyond its end."""
 
     async def close(self) -> None:
@@ -213,7 +208,7 @@ class RepairService:
         """Carry out a request; return False if the partition was revoked meanwhile."""
         stage = partition.stage
 
-        def consume(batch: LogBatch, end: int) -> bool:
+        def consume(batch: FetchedBatch, end: int) -> bool:
             return request.consume(before_offset(batch.columns(), end))
 
         for offsets in request.ranges:

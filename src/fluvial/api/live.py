@@ -36,7 +36,8 @@ from fluvial.transport.admin import partition_counts
 from fluvial.transport.deletions import blank_fields, is_deletion
 from fluvial.transport.erased import ErasedRowFilter
 from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.reading import LogReader, PartitionId
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.reading import LogReader
 
 MAX_CATCHING_UP = 4
 # After this time, a stream starts without a position: Kafka may hang for minutes.

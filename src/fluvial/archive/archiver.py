@@ -24,7 +24,8 @@ from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.erased import NOTHING_ERASED, read_erased, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap
-from fluvial.transport.reading import LogReader, OffsetGoneError, PartitionId
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.reading import LogReader, OffsetGoneError
 
 
 def show_new_columns(storage: ArchiveStorage, topic: str, schema: pa.Schema, own: range = EVERY_PARTITION) -> None:

@@ -1,7 +1,6 @@
 """Comparing an archive with the log: ``fluvial archive --verify``."""
 
 import asyncio
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 
@@ -15,15 +14,13 @@ from fluvial.archive.reader import Place, archived_files, check_chain, read_arch
 from fluvial.archive.storage import ArchiveStorage
 from fluvial.columnar.records import EVERY_PARTITION, I64, RecordColumns
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
-from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.erased import read_erased, without_erased
-from fluvial.transport.reading import LogReader, PartitionId
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.reading import LogReader, read_batches
 
 _SCHEMA = RECORD.remove(RECORD.get_field_index("timestamp_type"))
-POLL_SECONDS = 0.25
-SILENCE_SECONDS = 60.0
 
 
 @dataclass(slots=True)
@@ -90,7 +87,7 @@ async def compare_with_log(
     places = selected_partitions(counts, partitions)
     async with LogReader(kafka, found) as reader:
         bounds = await reader.bounds(places)
-        starts, ends = {}, {}
+        ranges: dict[str, dict[int, tuple[int, int]]] = {topic: {} for topic in topics}
         for place in places:
             first, end = bounds[place]
             files = await asyncio.to_thread(archived_files, storage, *place)
@@ -102,32 +99,21 @@ async def compare_with_log(
                 to.differences.append(
                     f"{place[0]}[{place[1]}] is archived up to offset {archived - 1}, the log has {first} to {end - 1}"
                 )
-            start, end = max(first, files[0].first if files else first), min(archived, end)
+            start = max(first, files[0].first if files else first)
+            end = min(archived, end)
             if start < end:
-                starts[place], ends[place] = start, end
-        rows = {place: _ArchivedRows(storage, place, start, ends[place]) for place, start in starts.items()}
-        reader.start(starts)
-        last_batch = time.monotonic()
-        while rows:
-            batches = await reader.fetch(POLL_SECONDS)
-            if batches:
-                last_batch = time.monotonic()
-            elif time.monotonic() - last_batch > SILENCE_SECONDS:
-                raise TransportError(f"no records received for {SILENCE_SECONDS:.0f} s", hint="check Kafka")
-            for batch in batches:
-                place = (batch.topic, batch.partition)
-                if place not in rows:
-                    continue  # fetched before its partition was finished
-                end = min(batch.next_offset, ends[place])
+                ranges[place[0]][place[1]] = start, end
+        for topic, comparison in found.items():
+            rows = {at: _ArchivedRows(storage, (topic, at), *offsets) for at, offsets in ranges[topic].items()}
+            async for batch in read_batches(reader, topic, ranges[topic]):
+                if batch.partition not in rows:
+                    continue  # only the first difference of a partition is reported
+                end = min(batch.next_offset, ranges[topic][batch.partition][1])
                 records = without_erased(await asyncio.to_thread(batch.columns), erased)
-                difference = await asyncio.to_thread(_compare, found[batch.topic], rows[place], records, end)
-                if difference:
-                    found[batch.topic].differences.append(difference)
-                if difference or end == ends[place]:
-                    del rows[place]
-                    reader.stop(place)
-            for topic, to in found.items():
-                report(ProgressStep(topic, f"{to.equal:,} equal records"))
+                if difference := await asyncio.to_thread(_compare, comparison, rows[batch.partition], records, end):
+                    comparison.differences.append(difference)
+                    del rows[batch.partition]
+                report(ProgressStep(topic, f"{comparison.equal:,} equal records"))
     return list(found.values())
 
 

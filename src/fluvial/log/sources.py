@@ -3,15 +3,14 @@
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
-from types import TracebackType
 from typing import Protocol
 
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import Place, archived_bounds, archived_gaps, archived_partitions, first_since, read_archive
-from fluvial.columnar.records import RecordColumns
 from fluvial.log.replays import ReplayError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin, partitions_of
+from fluvial.transport.fetch import FetchedBatch, batch_of
 from fluvial.transport.reading import LogReader, read_batches
 
 FETCH_BYTES = 2 << 20
@@ -28,29 +27,15 @@ class LogExtent:
     since: Mapping[int, tuple[int, int] | None]
 
 
-class LogBatch(Protocol):
-    """Consecutive records of one partition, parsed by the thread that processes them."""
-
-    @property
-    def partition(self) -> int: ...
-    @property
-    def first_offset(self) -> int: ...
-    @property
-    def next_offset(self) -> int: ...
-    def columns(self) -> RecordColumns: ...
-
-
 class LogSource(Protocol):
     """A log of which offset ranges can be read repeatedly. ``name`` identifies it."""
 
     name: str
 
     async def __aenter__(self) -> "LogSource": ...
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None: ...
+    async def __aexit__(self, *_: object) -> None: ...
     async def extent(self, timestamp_ms: int) -> LogExtent: ...
-    def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]: ...
+    def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[FetchedBatch]: ...
 
 
 class TopicSource:
@@ -67,10 +52,8 @@ class TopicSource:
         await self._reader.__aenter__()
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        await self._reader.__aexit__(kind, error, traceback)
+    async def __aexit__(self, *_: object) -> None:
+        await self._reader.__aexit__()
 
     async def bounds(self, partition: int) -> tuple[int, int]:
         """Return the first offset of a partition, and its end.
@@ -97,7 +80,7 @@ class TopicSource:
             {partition: since.get((topic, partition)) for topic, partition in places},
         )
 
-    def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]:
+    def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[FetchedBatch]:
         """Yield the batches of each partition from a first offset to an end; see `read_batches`."""
         return read_batches(self._reader, self._topic, ranges)
 
@@ -116,20 +99,6 @@ def log_extent(kafka: KafkaSettings, topic: str) -> LogExtent:
     return asyncio.run(look_up())
 
 
-@dataclass(frozen=True, slots=True)
-class ArchivedBatch:
-    """Consecutive archived records of one partition."""
-
-    partition: int
-    first_offset: int
-    next_offset: int
-    records: RecordColumns
-
-    def columns(self) -> RecordColumns:
-        """Return the records."""
-        return self.records
-
-
 class ArchiveSource:
     """A topic in an archive. An async context manager, like `TopicSource`."""
 
@@ -141,9 +110,7 @@ class ArchiveSource:
     async def __aenter__(self) -> "ArchiveSource":
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         pass
 
     async def extent(self, timestamp_ms: int) -> LogExtent:
@@ -155,7 +122,7 @@ class ArchiveSource:
         """
         return await asyncio.to_thread(self._extent, timestamp_ms)
 
-    async def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[LogBatch]:
+    async def read(self, ranges: Mapping[int, tuple[int, int]]) -> AsyncIterator[FetchedBatch]:
         """Yield the batches of all partitions in turn, each partition's in offset order.
 
         Raises:
@@ -172,7 +139,7 @@ class ArchiveSource:
                 if records is None:
                     del files[partition]
                     continue
-                yield ArchivedBatch(partition, next_offsets[partition], records.next_offset, records)
+                yield batch_of(records, next_offsets[partition])
                 next_offsets[partition] = records.next_offset
 
     def _extent(self, timestamp_ms: int) -> LogExtent:

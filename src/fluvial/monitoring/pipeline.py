@@ -29,6 +29,7 @@ from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointFollower, StateId, checkpoint_topic
 from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
 from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
 from fluvial.verify.audit.ledger import LedgerLine
 
@@ -202,8 +203,6 @@ def _instant(ms: int | None) -> str | None:
 TIMEOUT_SECONDS = 4.0
 # Time limit for reading the ages of unprocessed records.
 AGES_SECONDS = 1.5
-
-PartitionId = tuple[str, int]
 
 
 @dataclass(frozen=True, slots=True)

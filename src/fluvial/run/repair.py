@@ -6,8 +6,9 @@ from collections.abc import AsyncGenerator
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
-from fluvial.stream_apps.repair.service import LogBatch, RepairLog
+from fluvial.stream_apps.repair.service import RepairLog
 from fluvial.stream_apps.repair.slices import Offsets, Surroundings
+from fluvial.transport.fetch import FetchedBatch
 
 
 class DeferredLog:
@@ -35,7 +36,7 @@ class DeferredLog:
         """See `RepairLog`."""
         return await self._ensure_log().seek(topic, partition, timestamp_ms)
 
-    def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[LogBatch]:
+    def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[FetchedBatch]:
         """See `RepairLog`."""
         return self._ensure_log().read(topic, partition, offsets)
 

@@ -14,7 +14,7 @@ from fluvial.archive.reader import archived_bounds, archived_gaps, archived_part
 from fluvial.cassandra import close, connect
 from fluvial.log.erased import erased_for
 from fluvial.log.replays import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
-from fluvial.log.sources import ArchiveSource, LogBatch, TopicSource
+from fluvial.log.sources import ArchiveSource, TopicSource
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
@@ -22,6 +22,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
+from fluvial.transport.fetch import FetchedBatch
 
 # Most slices are small, and a fetch is parsed as a whole.
 FETCH_BYTES = 512 << 10
@@ -84,7 +85,7 @@ class ServerLog:
         # Records that are missing right before it may be newer.
         return max((min(after, offset) for begin, after in archived if begin < offset), default=0)
 
-    async def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[LogBatch]:
+    async def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[FetchedBatch]:
         """Yield the records of a range: from the archive those that Kafka no longer has."""
         begin, end = offsets
         if self._archive is not None and begin < (first := self._first_offsets[topic, partition]):

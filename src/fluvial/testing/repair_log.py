@@ -2,23 +2,14 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass
 
-from fluvial.columnar.records import RecordColumns
 from fluvial.errors import TransportError
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.repair.slices import Offsets, Surroundings
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import SimulatedKafka
+from fluvial.transport.fetch import FetchedBatch, batch_of
 from fluvial.transport.messages import columns_of
-
-
-@dataclass(frozen=True, slots=True)
-class _Batch:
-    records: RecordColumns
-
-    def columns(self) -> RecordColumns:
-        return self.records
 
 
 class SimulatedRepairLog:
@@ -39,13 +30,14 @@ class SimulatedRepairLog:
         log = self._kafka.topics[topic][partition]
         return next((record.offset for record in log.records if record.timestamp >= timestamp_ms), log.end)
 
-    async def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[_Batch]:
+    async def read(self, topic: str, partition: int, offsets: Offsets) -> AsyncGenerator[FetchedBatch]:
         """Yield the records of a range."""
         offset, end = offsets
         while offset < end:
             await self._request()
-            records, offset = self._kafka.fetch(topic, partition, offset, 4 * self._fetching.max_records)
-            yield _Batch(columns_of(topic, partition, records, offset))
+            records, next_offset = self._kafka.fetch(topic, partition, offset, 4 * self._fetching.max_records)
+            yield batch_of(columns_of(topic, partition, records, next_offset), offset)
+            offset = next_offset
 
     async def close(self) -> None:
         """Do nothing: there is no connection."""

@@ -27,7 +27,7 @@ from confluent_kafka.admin import AdminClient, ClusterMetadata, ConfigResource, 
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.offsets import Place, list_offsets
+from fluvial.transport.offsets import PartitionId, list_offsets
 
 ANSWER_SECONDS = 30.0
 
@@ -86,7 +86,7 @@ class GroupDescription:
 MISSING_GROUP = GroupDescription("missing", {})
 
 
-def partitions_of(counts: Mapping[str, int]) -> list[Place]:
+def partitions_of(counts: Mapping[str, int]) -> list[PartitionId]:
     """Return all partitions of topics with these numbers of partitions."""
     return [(topic, partition) for topic, count in counts.items() for partition in range(count)]
 
@@ -157,26 +157,26 @@ class KafkaAdmin:
             entries = self.client.describe_configs([resource], request_timeout=self.timeout_seconds)[resource].result()
         return {name: entry.value for name, entry in entries.items()}
 
-    def first_offsets(self, places: Iterable[Place]) -> dict[Place, int]:
+    def first_offsets(self, places: Iterable[PartitionId]) -> dict[PartitionId, int]:
         """Return the first offset that each partition still has."""
         answers = self._list_offsets(dict.fromkeys(places, OffsetSpec.earliest()))
         return {place: answer.offset for place, answer in answers.items()}
 
-    def end_offsets(self, places: Iterable[Place]) -> dict[Place, int]:
+    def end_offsets(self, places: Iterable[PartitionId]) -> dict[PartitionId, int]:
         """Return the offset after the last record of each partition, even if its transaction is still open."""
         answers = self._list_offsets(dict.fromkeys(places, OffsetSpec.latest()))
         return {place: answer.offset for place, answer in answers.items()}
 
-    def last_stable_offset(self, place: Place) -> int:
+    def last_stable_offset(self, place: PartitionId) -> int:
         """Return the end of a partition for readers of committed records."""
         return int(self._list_offsets({place: OffsetSpec.latest()}, IsolationLevel.READ_COMMITTED)[place].offset)
 
-    def newest_timestamps(self, places: Iterable[Place]) -> dict[Place, int]:
+    def newest_timestamps(self, places: Iterable[PartitionId]) -> dict[PartitionId, int]:
         """Return the greatest timestamp of each partition in epoch ms; −1 if it is empty. This needs Kafka 3.0."""
         answers = self._list_offsets(dict.fromkeys(places, OffsetSpec.max_timestamp()))
         return {place: answer.timestamp for place, answer in answers.items()}
 
-    def first_since(self, timestamps_ms: Mapping[Place, int]) -> dict[Place, tuple[int, int]]:
+    def first_since(self, timestamps_ms: Mapping[PartitionId, int]) -> dict[PartitionId, tuple[int, int]]:
         """Return offset and timestamp of the first record at or after a time, for each partition that has one."""
         answers = self._list_offsets({place: OffsetSpec.for_timestamp(ms) for place, ms in timestamps_ms.items()})
         return {place: (answer.offset, answer.timestamp) for place, answer in answers.items() if answer.offset >= 0}
@@ -198,11 +198,11 @@ class KafkaAdmin:
     def _describe_topics(self, topics: Collection[str]) -> Mapping[str, Future[Any]]:
         if not topics:
             return {}
-        return self.client.describe_topics(TopicCollection(sorted(topics)), request_timeout=self.timeout_seconds)
+        return dict(self.client.describe_topics(TopicCollection(sorted(topics)), request_timeout=self.timeout_seconds))
 
     def _list_offsets(
-        self, specs: Mapping[Place, OffsetSpec], isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED
-    ) -> dict[Place, ListOffsetsResultInfo]:
+        self, specs: Mapping[PartitionId, OffsetSpec], isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED
+    ) -> dict[PartitionId, ListOffsetsResultInfo]:
         with kafka_errors(f"read offsets from Kafka at {self.brokers}"):
             return list_offsets(self.client, specs, self.timeout_seconds, isolation)
 

@@ -20,7 +20,7 @@ from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, Rec
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.control import ControlTopic
-from fluvial.transport.reading import PartitionId
+from fluvial.transport.offsets import PartitionId
 
 ERASED_TOPIC = "fluvial.erased-records"
 # 100,000 offsets take at most 300 kB, well below the usual limit of a record.
@@ -47,7 +47,7 @@ class ErasedWindows:
     def of(cls, field: str, ids: Iterable[bytes], until_ms: int, generation: int) -> "ErasedWindows":
         """Return the description of the rows of these ids."""
         salt = secrets.token_hex(16)
-        return cls(field, salt, frozenset(_hash(salt, value) for value in ids), until_ms, generation)
+        return cls(field, salt, frozenset(hash_id(salt, value) for value in ids), until_ms, generation)
 
 
 def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
@@ -59,7 +59,7 @@ def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
         is_old = rows.longs("window_start").values <= erased.until_ms
         candidates = np.flatnonzero(rows.ok & is_old & (rows.longs("generation").values <= erased.generation))
         ids = id_texts(rows.columns[erased.field], candidates)
-        erased_ids = {value for value in set(ids) if _hash(erased.salt, value) in erased.hashes}
+        erased_ids = {value for value in set(ids) if hash_id(erased.salt, value) in erased.hashes}
         is_erased[candidates] |= np.array([value in erased_ids for value in ids], np.bool_)
     return is_erased
 
@@ -201,7 +201,8 @@ def _offsets_of(entries: Iterable[Mapping[str, Any]]) -> ErasedOffsets:
     return {place: np.unique(np.concatenate(offsets)) for place, offsets in parts.items()}
 
 
-def _hash(salt: str, value: bytes) -> str:
+def hash_id(salt: str, value: bytes) -> str:
+    """Return what the list has instead of an id."""
     return hashlib.blake2b(value, digest_size=16, salt=bytes.fromhex(salt)).hexdigest()
 
 

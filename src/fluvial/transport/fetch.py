@@ -120,6 +120,12 @@ class FetchedBatch:
         return f"<{self.topic}[{self.partition}] offsets {self.first_offset}..{self.next_offset - 1}>"
 
 
+def batch_of(records: RecordColumns, first_offset: int) -> FetchedBatch:
+    """Return parsed records as if Kafka had sent them for a fetch from an offset."""
+    size = records.value.buffer.nbytes
+    return FetchedBatch(records.topic, records.partition, first_offset, records.next_offset, size, lambda: records)
+
+
 @dataclass(slots=True)
 class _Delivery:
     end: int

@@ -17,7 +17,7 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import ANSWER_SECONDS, KafkaAdmin, KafkaRequestError, kafka_errors, partitions_of
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.offsets import Place
+from fluvial.transport.offsets import PartitionId
 
 POLL_SECONDS = 0.5
 RETRY_SECONDS = 0.2
@@ -131,7 +131,7 @@ class CommittedOffsets:
             librdkafka_config(kafka) | {"group.id": group, "enable.auto.commit": False, "log_level": 2}
         )
 
-    def read(self, places: Iterable[Place], timeout_seconds: float) -> dict[Place, int]:
+    def read(self, places: Iterable[PartitionId], timeout_seconds: float) -> dict[PartitionId, int]:
         """Return the committed offset of each (topic, partition) that has one.
 
         Raises:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from confluent_kafka import OFFSET_INVALID, IsolationLevel, KafkaError, KafkaException, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ListOffsetsResultInfo, OffsetSpec
 
-Place = tuple[str, int]
+PartitionId = tuple[str, int]
 
 RETRY_SECONDS = 0.2
 # A request to a broker that is down waits for its whole time limit. The limit doubles with each attempt, for slow brokers.
@@ -32,10 +32,10 @@ _LEADER_ERRORS = (
 
 def list_offsets(
     admin: AdminClient,
-    specs: Mapping[Place, OffsetSpec],
+    specs: Mapping[PartitionId, OffsetSpec],
     timeout_seconds: float,
     isolation: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
-) -> dict[Place, ListOffsetsResultInfo]:
+) -> dict[PartitionId, ListOffsetsResultInfo]:
     """Return an offset with its timestamp for each (topic, partition). Blocking.
 
     Raises:
@@ -61,8 +61,8 @@ def list_offsets(
 
 
 def _ask_leaders(
-    admin: AdminClient, specs: Mapping[Place, OffsetSpec], timeout_seconds: float, isolation: IsolationLevel
-) -> dict[Place, ListOffsetsResultInfo]:
+    admin: AdminClient, specs: Mapping[PartitionId, OffsetSpec], timeout_seconds: float, isolation: IsolationLevel
+) -> dict[PartitionId, ListOffsetsResultInfo]:
     if not specs:
         return {}
     requests = {TopicPartition(*place): spec for place, spec in specs.items()}

@@ -13,7 +13,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaRequestError
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.messages import PlainRecord
-from fluvial.transport.offsets import Place
+from fluvial.transport.offsets import PartitionId
 
 RECORDS_PER_POLL = 100
 POLL_SECONDS = 0.02
@@ -76,7 +76,7 @@ class RecordReader:
             if end is not None and record.offset + 1 >= end:
                 del unfinished[topic, partition]
 
-    def read_first(self, offsets: Mapping[Place, int]) -> Iterator[tuple[Place, PlainRecord]]:
+    def read_first(self, offsets: Mapping[PartitionId, int]) -> Iterator[tuple[PartitionId, PlainRecord]]:
         """Yield the first record at or after an offset, of each partition that has one."""
         unfinished = dict(offsets)
         for place, record in self._consume(unfinished):
@@ -89,7 +89,7 @@ class RecordReader:
             self._consumer.close()
             self._consumer = None
 
-    def _consume(self, unfinished: dict[Place, int]) -> Iterator[tuple[Place, PlainRecord]]:
+    def _consume(self, unfinished: dict[PartitionId, int]) -> Iterator[tuple[PartitionId, PlainRecord]]:
         """Yield the records of each partition from its offset, until it ends or the caller removes it from the dict."""
         if not unfinished:
             return

@@ -12,7 +12,6 @@ async with LogReader(settings.kafka, {"iot.readings"}) as reader:
 import asyncio
 import time
 from collections.abc import AsyncIterator, Coroutine, Iterable, Mapping
-from types import TracebackType
 from typing import Any, Self
 
 from aiokafka import AIOKafkaConsumer, TopicPartition
@@ -22,8 +21,7 @@ from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.fetch import FetchedBatch, enable_batches
-
-PartitionId = tuple[str, int]
+from fluvial.transport.offsets import PartitionId
 
 # How long connecting or disconnecting may continue after a cancellation.
 GRACE_SECONDS = 1.0
@@ -82,9 +80,7 @@ class LogReader:
         enable_batches(self._consumer._fetcher, self._topics)
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         """Disconnect."""
         await _finish(self._open.stop())
 

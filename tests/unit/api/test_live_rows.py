@@ -15,7 +15,7 @@ from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import RecordColumns
 from fluvial.errors import TransportError
 from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.reading import PartitionId
+from fluvial.transport.offsets import PartitionId
 from support.running_sink import CATALOG, SCHEMA_ID, deletions, fetched
 
 PIPELINES = {p.name: p for p in CATALOG.pipelines}

@@ -26,7 +26,7 @@ from fluvial.query.plan import Query, QueryTable, TimeRange
 from fluvial.settings import KafkaSettings, load_settings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.reading import PartitionId
+from fluvial.transport.offsets import PartitionId
 from support.transport import eventually
 
 TOPIC = "t"

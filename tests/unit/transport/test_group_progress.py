@@ -1,6 +1,7 @@
 """Progress of a consumer group, on a mock cluster: an error is never taken for "no committed offset"."""
 
 from collections.abc import Iterator
+from contextlib import closing
 from types import SimpleNamespace
 from typing import Any
 
@@ -8,8 +9,10 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 
 from fluvial.errors import TransportError
+from fluvial.monitoring.pipeline import KafkaObserver
 from fluvial.transport.groups import CommittedOffsets, GroupPosition, GroupProgress
 from support.mock_kafka import MockKafka, mock_kafka
+from support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -51,3 +54,16 @@ def test_unauthorized_offset_request_raises(kafka: MockKafka, monkeypatch: pytes
     monkeypatch.setattr(offsets, "_consumer", SimpleNamespace(committed=refused))
     with pytest.raises(TransportError, match="Topic authorization failed"):
         offsets.read([(TOPIC, 0)], 10)
+
+
+def test_groups_at_different_offsets_each_get_the_age_of_their_backlog(kafka: MockKafka) -> None:
+    for group in ("new", "fluvial-look"):
+        kafka.coordinate(group)
+    with closing(KafkaObserver(kafka.settings)) as observer:
+
+        def has_both_ages() -> bool:
+            state = observer.observe([TOPIC], {GROUP: [TOPIC], "new": [TOPIC]})
+            assert [state.lag(group, (TOPIC, 0)) for group in (GROUP, "new")] == [2, 5]
+            return state.ages.keys() == {(GROUP, TOPIC, 0), ("new", TOPIC, 0)}
+
+        until(has_both_ages, 30, "both ages are read in time")

@@ -50,7 +50,7 @@ from fluvial.transport.erased import (
     without_erased,
 )
 from fluvial.transport.messages import write_records
-from fluvial.transport.reading import PartitionId
+from fluvial.transport.offsets import PartitionId
 
 
 class ErasureError(FluvialError):

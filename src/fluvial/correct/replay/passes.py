@@ -10,14 +10,14 @@ from fluvial.columnar.records import RecordColumns, before_offset
 from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.events import PartitionReader
 from fluvial.correct.replay.plan import ReplayPlan
-from fluvial.log.sources import LogBatch
+from fluvial.transport.fetch import FetchedBatch
 
 BATCHES_PER_WORKER = 2
 REPORT_SECONDS = 0.5
 
 OffsetRanges = Mapping[int, tuple[int, int]]
 # Yields the batches of the given offset ranges, in offset order per partition.
-ReadBatches = Callable[[OffsetRanges], AsyncIterator[LogBatch]]
+ReadBatches = Callable[[OffsetRanges], AsyncIterator[FetchedBatch]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +111,7 @@ class LogPasses:
         free_slots = asyncio.Semaphore(BATCHES_PER_WORKER * self._workers)
         last_tasks: dict[int, asyncio.Task[None]] = {}
 
-        async def consume_after(previous: "asyncio.Task[None] | None", batch: LogBatch, end: int) -> None:
+        async def consume_after(previous: "asyncio.Task[None] | None", batch: FetchedBatch, end: int) -> None:
             try:
                 if previous is not None:
                     await previous

@@ -253,7 +253,7 @@ class SourceRecompute:
         """Process a partition's records from ``begin`` up to ``covered``.
 
         Raises:
-            AuditError: Kafka or the registry does not answer.
+            AuditError, TransportError: Kafka or the registry does not answer.
         """
         reader = parse(self.schema)
         parts = [self._part(p, partition) for p in self.pipelines]

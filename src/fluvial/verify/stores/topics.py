@@ -43,4 +43,4 @@ def truncated_partitions(admin: KafkaAdmin, topic: str, mark: TopicMark) -> list
     ends = admin.end_offsets([(topic, p) for p in range(len(mark.ends))])
     later = {(topic, p): ms + 1 for p, ms in enumerate(mark.newest_ms) if ms >= 0}
     first_later = {p: offset for (_, p), (offset, _) in admin.first_since(later).items()}
-    return [p for p, end in enumerate(mark.ends) if ends[topic, p] < end or 0 <= first_later.get(p, -1) < end]
+    return [p for p, end in enumerate(mark.ends) if ends[topic, p] < end or first_later.get(p, end) < end]

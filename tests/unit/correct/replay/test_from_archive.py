@@ -19,10 +19,11 @@ from fluvial.correct.replay.groups import new_drivers
 from fluvial.correct.replay.passes import LogPasses, ReadBatches
 from fluvial.correct.replay.plan import ReplayPlan, ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
 from fluvial.correct.replay.ranges import Lateness, overlapping_windows
-from fluvial.log.sources import ArchivedBatch, ArchiveSource, LogExtent
+from fluvial.log.sources import ArchiveSource, LogExtent
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.transport.fetch import FetchedBatch, batch_of
 from fluvial.transport.record_batches import all_headers, parse, readable, walk
 from support.engine import rows_of
 from support.record_batches import Rec, build
@@ -84,12 +85,12 @@ async def compare(
 ) -> ReplayPlan:
     """Check that a replay from the archive produces the rows of one from the topic. Return its plan."""
 
-    async def from_log(stretches: Mapping[int, tuple[int, int]]) -> AsyncIterator[ArchivedBatch]:
+    async def from_log(stretches: Mapping[int, tuple[int, int]]) -> AsyncIterator[FetchedBatch]:
         for p, (start, end) in stretches.items():
             first = 0
             for records in logs[p]:
                 if records.next_offset > start and first < end:
-                    yield ArchivedBatch(p, first, records.next_offset, records)
+                    yield batch_of(records, first)
                 first = records.next_offset
 
     request = ReplayRequest(name, NOON + 130 * MINUTE, NOON + 160 * MINUTE, lateness)
