@@ -24,7 +24,8 @@ class ImportCheck:
         n = len(keys)
         if not n:
             return []
-        offset, now = np.arange(n), np.full(n, self._clock_ms())
+        offset = np.arange(n)
+        now = np.full(n, self._clock_ms())
         records = RecordColumns(self._plan.topic, 0, offset, now, keys, values, np.zeros(n, np.int64), n)
         events = EventColumns(columns, np.ones(n, np.bool_), ())
         errors = find_unusable(records, events, self._plan, max_ahead_ms=self._max_ahead_ms, upstream_partitions=0)

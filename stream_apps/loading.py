@@ -121,7 +121,8 @@ def _ask_registry(settings: Settings) -> IsDeployed:
             return None
 
     def is_deployed(pipeline: Pipeline) -> bool | None:
-        rows, registered = settings.kafka.topic(pipeline.result_topic), subjects()
+        rows = settings.kafka.topic(pipeline.result_topic)
+        registered = subjects()
         if registered is None:
             return None
         return f"{rows}-value" in registered and f"{rows}{REPARTITION_SUFFIX}-value" not in registered

@@ -76,7 +76,8 @@ class StageRebuilds:
         """
         components = {}
         for name, component in snapshot["components"].items():
-            stored, current = component.get("generation", snapshot["generation"]), self.generation(name)
+            stored = component.get("generation", snapshot["generation"])
+            current = self.generation(name)
             if stored > current and name in self._owners:
                 raise CheckpointError(
                     f"{self._owners[name]} has generation {stored} in the checkpoint of {self._place}, "

@@ -328,7 +328,8 @@ class PartitionStage:
 
     def _run(self, branches: Sequence[Branch], whole: Flow) -> None:
         """Pass each branch the records that it has not processed yet."""
-        records, rejections = whole.records, list[Rejection]()
+        records = whole.records
+        rejections = list[Rejection]()
         for branch in branches:
             if branch.next_offset >= records.next_offset:
                 continue

@@ -42,7 +42,8 @@ def validate_records(
     ``upstream_partitions`` > 0 means that the topic is rekeyed: its ticks name an upstream partition and have no key, and
     its events are not compared with the broker's clock (that was done upstream).
     """
-    tick, upstream = null_value_longs(records, TICK_HEADER), null_value_longs(records, UPSTREAM_HEADER)
+    tick = null_value_longs(records, TICK_HEADER)
+    upstream = null_value_longs(records, UPSTREAM_HEADER)
     errors = list(events.errors)
     is_valid = events.ok | tick.valid
 
@@ -71,7 +72,8 @@ def validate_records(
             )
             errors.append(RowError(row, "validate", AHEAD_OF_TIME, message))
             is_valid[row] = False
-    kind, ticks = np.full(len(records), EVENT, np.uint8), np.flatnonzero(tick.valid)
+    kind = np.full(len(records), EVENT, np.uint8)
+    ticks = np.flatnonzero(tick.valid)
     kind[ticks] = np.where(records.key.length[ticks] >= 0, KEYED_TICK, PARTITION_TICK)
     upstream.values[~upstream.valid] = -1
     batch = StageBatch(kind, records.offset, tick.values, records.key, upstream.values, events)
@@ -83,7 +85,8 @@ def validate_records(
 
 def reject_invalid_events(pipeline: PlannedPipeline, batch: StageBatch) -> tuple[StageBatch, list[Rejection]]:
     """Return a batch without the events that lack a field of the pipeline or have NaN in it, and these events."""
-    columns, is_unchecked = batch.events.columns, batch.kind == EVENT
+    columns = batch.events.columns
+    is_unchecked = batch.kind == EVENT
     values = () if pipeline.value is None else (pipeline.value,)
     problems = [(is_null(columns[name]), "MissingField", f"field {name} is null") for name in (*pipeline.key, *values)]
     problems += [

@@ -62,7 +62,8 @@ _Process = Callable[[RecordColumns, int], StageOutput]
 # The batches that wait for their admission.
 BUFFERED_BATCHES = 2
 # librdkafka sends a request per partition. With many partitions, rows wait longer, so that requests are not tiny.
-LINGER_MS_PER_PARTITION, MAX_LINGER_MS = 3, 200
+LINGER_MS_PER_PARTITION = 3
+MAX_LINGER_MS = 200
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
 FETCH_BYTES = 2 << 20
 REGISTRY_RETRY_SECONDS = 5.0

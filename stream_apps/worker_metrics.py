@@ -107,7 +107,8 @@ class WorkerMetrics:
                 self._rows.add(done, p.name, "final")
                 self._rows.add(len(final) - done, p.name, "early")
             for alerts in out.alerts:
-                rules, states = alerts["rule"], alerts["state"]
+                rules = alerts["rule"]
+                states = alerts["state"]
                 assert isinstance(rules, Spans)
                 assert isinstance(states, Spans)
                 for i in range(len(rules)):
@@ -152,7 +153,8 @@ class WorkerMetrics:
             )  # fmt: skip
             for tally in (*tallies, self._repairs):
                 yield tally.family()
-        now, clock = self.wall(), self.clock()
+        now = self.wall()
+        clock = self.clock()
         lags: dict[tuple[str, ...], float] = {}
         skipped: dict[tuple[str, ...], float] = {}
         ages: dict[tuple[str, ...], float] = {}

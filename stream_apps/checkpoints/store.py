@@ -113,7 +113,8 @@ class StoredManifest:
 
     def lacks_repairs_of(self, other: "StoredManifest") -> bool:
         """Return whether another writer has processed the same records, and has done the repairs that are due here."""
-        own, theirs = self.manifest, other.manifest
+        own = self.manifest
+        theirs = other.manifest
         if self.writer == other.writer or not own.has_due_repairs or theirs.has_due_repairs:
             return False
         return own.next_offset == theirs.next_offset and own.values["components"] == theirs.values["components"]
@@ -295,7 +296,8 @@ def _fill(
     spans: dict[int, tuple[int, int]] = {}
     for a in trying:
         for key, number in a.listed.keys(a.place).items():
-            offset, partition = found[a.place].keys[key], at[a.place]
+            offset = found[a.place].keys[key]
+            partition = at[a.place]
             wanted[key] = (a, number, offset)
             low, high = spans.get(partition, (offset, offset))
             spans[partition] = (min(low, offset), max(high, offset))
@@ -385,7 +387,8 @@ CHUNK_BYTES = 900_000
 # A snapshot and the state that is restored from it exist at the same time.
 LOADED_BYTES = 100 << 20
 # Bytes that are compressed at a time, and bytes that may wait for their acknowledgement.
-GROUP_BYTES, IN_FLIGHT_BYTES = 2 << 20, 8 << 20
+GROUP_BYTES = 2 << 20
+IN_FLIGHT_BYTES = 8 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -453,7 +456,8 @@ class CheckpointStore:
         """
         line = self._lines.get(place) or self._new_writer(place)
         async with line.lock:
-            writing, first = _Writing(line, snapshot, self._cpu_clock), line.chunks
+            writing = _Writing(line, snapshot, self._cpu_clock)
+            first = line.chunks
             try:
                 await self._chunks(publisher, place, line, writing)
                 failpoints.hit("checkpoint.between-chunks-and-manifest")
@@ -469,7 +473,8 @@ class CheckpointStore:
                 raise
             line.dead |= line.slots[line.turn]
             line.slots[line.turn] = manifest.chunks()
-            line.turn, line.known = 1 - line.turn, writing.known
+            line.turn = 1 - line.turn
+            line.known = writing.known
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
             await self._delete(publisher, place, line)
             return CheckpointStats(writing.blocks, writing.changed, writing.bytes + len(packed), writing.cpu_seconds)
@@ -497,7 +502,8 @@ class CheckpointStore:
                 self.topic, [ProducerRecord(k, None, partition=self._at(place)) for k in dead]
             )
         )
-        line.dead, line.others = set(), line.others[1:]
+        line.dead = set()
+        line.others = line.others[1:]
 
     def _new_writer(self, place: StateId) -> _WriterState:
         line = self._lines[place] = _WriterState(f"{self._rng.getrandbits(64):016x}", self._rng.getrandbits(64))
@@ -526,7 +532,8 @@ class CheckpointStore:
         at = {place: self._at(place) for place in places}
         left = deque(scan(self._read, at).values())
         while left:
-            group, size = {}, 0
+            group = {}
+            size = 0
             while left and size < LOADED_BYTES:
                 found = left.popleft()
                 group[found.place] = found
@@ -585,7 +592,8 @@ class _Writing:
             arrays = self.arrays[component] = {}
             for name, array in part["arrays"].items():
                 parts = blocks_of(array)
-                before, known = self._line.known.get((component, name), []), list[_KnownBlock]()
+                before = self._line.known.get((component, name), [])
+                known = list[_KnownBlock]()
                 for i, mark in enumerate(block_hashes(parts, self._line.seed).tolist()):
                     rows = int(parts.bounds[i + 1] - parts.bounds[i])
                     self.blocks += 1
@@ -594,7 +602,8 @@ class _Writing:
                         continue
                     data = pack_block(parts.block(i), parts.shuffled)
                     pieces = [data[x : x + CHUNK_BYTES] for x in range(0, len(data), CHUNK_BYTES)]
-                    first, self._line.chunks = self._line.chunks, self._line.chunks + len(pieces)
+                    first = self._line.chunks
+                    self._line.chunks = self._line.chunks + len(pieces)
                     known.append(_KnownBlock(mark, StoredBlock(rows, first, len(pieces), digest(pieces))))
                     group += enumerate(pieces, first)
                     size += parts.block(i).nbytes
@@ -602,7 +611,8 @@ class _Writing:
                     self.bytes += len(data)
                     if size >= GROUP_BYTES:
                         yield group
-                        group, size = [], 0
+                        group = []
+                        size = 0
                 stored = tuple(k.stored for k in known)
                 arrays[name] = StoredArray(parts.array.dtype.str, parts.array.shape, parts.shuffled, stored)
                 self.known[component, name] = known

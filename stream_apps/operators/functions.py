@@ -41,7 +41,8 @@ def _apply_all(pipeline: PlannedPipeline, batch: StageBatch) -> StageBatch:
     filters = pipeline.filters
     if pipeline.where is None and not pipeline.computed and not filters:
         return batch
-    columns, n = dict(batch.events.columns), len(batch)
+    columns = dict(batch.events.columns)
+    n = len(batch)
     is_event = batch.kind == EVENT
     is_selected = is_event
     if pipeline.where is not None:
@@ -107,7 +108,8 @@ def _strings(spans: Spans) -> NDArray[np.str_]:
     interner = Interner()
     ids = interner.ids([spans])
     text, at = interner.names()
-    data, ends = text.tobytes(), at[: interner.count + 1].tolist()
+    data = text.tobytes()
+    ends = at[: interner.count + 1].tolist()
     names = [data[a:b].decode(errors="replace") for a, b in pairwise(ends)]
     return np.array([*names, ""])[ids]  # the last one is for nulls, whose id is −1
 
@@ -131,7 +133,8 @@ def _apply(
     if kind == "string":
         strings = concat_spans([s for s in parts if isinstance(s, Spans)])
         spans = Spans(strings.buffer, np.zeros(n, np.int64), np.full(n, -1, np.int64))
-        spans.start[rows], spans.length[rows] = strings.start, strings.length
+        spans.start[rows] = strings.start
+        spans.length[rows] = strings.length
         return spans
     numbers = [c for c in parts if isinstance(c, Doubles | Longs)]
     values: Any = np.zeros(n, np.float64 if kind == "double" else np.int64)

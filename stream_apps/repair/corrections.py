@@ -57,7 +57,8 @@ class CorrectionEncoder:
 
     def encode_alert_requests(self, correction: Correction, partition: int) -> list[Encoded]:
         """Return the records that make the worker correct its alerts. Publish them after Kafka has acknowledged the rows."""
-        pipeline, requests = correction.pipeline, []
+        pipeline = correction.pipeline
+        requests = []
         generation = self.deployment.generation(pipeline.name)
         final = np.flatnonzero(values_of(correction.rows, "final"))
         final_rows = {name: take(correction.rows[name], final) for name in (*pipeline.key, "window_start")}
@@ -68,7 +69,8 @@ class CorrectionEncoder:
 
     def encode_rows(self, correction: Correction) -> Iterator[Encoded]:
         """Yield the records for the result topic."""
-        pipeline, rows = correction.pipeline, correction.result_rows
+        pipeline = correction.pipeline
+        rows = correction.result_rows
         encoder = self.writers.encoders[pipeline.result_topic]
         if len(rows["window_start"]):
             yield EncodedColumns(pipeline.result_topic, record_keys(rows, pipeline.key), encoder.encode(rows))
@@ -83,7 +85,8 @@ class CorrectionEncoder:
             return
         pipeline = correction.pipeline
         for rekey in self.plan.forwards.get(pipeline.name, ()):
-            rows, deleted = _as_events(pipeline, correction.rows), _as_events(pipeline, correction.deleted)
+            rows = _as_events(pipeline, correction.rows)
+            deleted = _as_events(pipeline, correction.deleted)
             yield from self._encode_versions(rekey, rows, rows.events.longs("final").values == 1, set(pipeline.key))
             if len(deleted):
                 yield self._retractions(rekey, deleted)
@@ -93,10 +96,8 @@ class CorrectionEncoder:
     def _encode_previews(self, rekey: PlannedRekey, correction: Correction) -> Iterator[Encoded]:
         if len(early := np.flatnonzero(values_of(correction.rows, "final") == 0)):
             rows = {name: take(column, early) for name, column in correction.rows.items()}
-            partition, generation = (
-                int(values_of(rows, "source_partition")[0]),
-                self.deployment.generation(reader_of(rekey)),
-            )
+            partition = int(values_of(rows, "source_partition")[0])
+            generation = self.deployment.generation(reader_of(rekey))
             copies = copy_previews(rekey, correction.pipeline, rows, partition, generation)
             values = self.writers.encoders[rekey.topic].encode(copies)
             yield EncodedColumns(rekey.topic, record_keys(copies, rekey.key), values)
@@ -121,7 +122,8 @@ class CorrectionEncoder:
 
     def _retractions(self, rekey: PlannedRekey, rows: StageBatch) -> EncodedRecords:
         """Return a record for each row and partition. Fields that do not name the row are blank."""
-        count, generation = len(rows), self.deployment.generation(reader_of(rekey))
+        count = len(rows)
+        generation = self.deployment.generation(reader_of(rekey))
         key = rekey.row_key if rekey.row_key and rekey.selection is None else ()
         known = {name: rows.events.columns[name] for name in (*key, rekey.event_time, UPSTREAM_ROW, UPSTREAM_VERSION)}
         known |= _origin(rows, np.arange(count))

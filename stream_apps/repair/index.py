@@ -41,9 +41,11 @@ Slice = tuple[int, int, int, int]
 def slices_of(batch: StageBatch, event_time: str) -> list[Slice]:
     """Return the slices that cover the events of a batch. All pipelines of a topic share this work."""
     if ("index", event_time) not in batch.shared:
-        offsets, times = batch.offset, batch.events.longs(event_time).values
+        offsets = batch.offset
+        times = batch.events.longs(event_time).values
         if batch.kind.any():
-            offsets, times = offsets[batch.events.ok], times[batch.events.ok]
+            offsets = offsets[batch.events.ok]
+            times = times[batch.events.ok]
         batch.shared["index", event_time] = [
             part
             for at in range(0, len(times), SLICE_EVENTS)
@@ -54,7 +56,10 @@ def slices_of(batch: StageBatch, event_time: str) -> list[Slice]:
 
 
 def _split_at_time_gaps(offsets: I64, times: I64) -> Iterator[Slice]:
-    begin, end, first, last = int(offsets[0]), int(offsets[-1]) + 1, int(times.min()), int(times.max())
+    begin = int(offsets[0])
+    end = int(offsets[-1]) + 1
+    first = int(times.min())
+    last = int(times.max())
     if last - first <= 2 * GRAIN_MS:
         yield begin, end, first, last
         return
@@ -63,7 +68,8 @@ def _split_at_time_gaps(offsets: I64, times: I64) -> Iterator[Slice]:
     gaps = np.diff(grains)
     cuts = np.flatnonzero(gaps > 1)
     cuts = np.sort(cuts[np.argsort(-gaps[cuts], kind="stable")[: MOST_TIME_RANGES - 1]])
-    firsts, lasts = grains[cuts + 1] << GRAIN_BITS, (grains[cuts] + 1 << GRAIN_BITS) - 1
+    firsts = grains[cuts + 1] << GRAIN_BITS
+    lasts = (grains[cuts] + 1 << GRAIN_BITS) - 1
     for run_first, run_last in zip([first, *firsts.tolist()], [*lasts.tolist(), last], strict=True):
         yield begin, end, run_first, run_last
 
@@ -75,7 +81,8 @@ class TimeIndex:
     """
 
     def __init__(self) -> None:
-        self.end, self.unread_from = 0, ENDLESS
+        self.end = 0
+        self.unread_from = ENDLESS
         self.blanks = np.zeros(0, BLANK)
         self._slices = np.zeros(0, SLICE)
         # Appending to an array would copy it for each batch.
@@ -85,7 +92,8 @@ class TimeIndex:
     def slices(self) -> Table:
         """The slices, `SLICE` each. The array is replaced, never changed."""
         if self._newest:
-            self._slices, self._newest = np.concatenate([self._slices, np.array(self._newest, SLICE)]), []
+            self._slices = np.concatenate([self._slices, np.array(self._newest, SLICE)])
+            self._newest = []
         return self._slices
 
     def advance(self, first_offset: int, end: int, *, is_unread: bool) -> None:
@@ -102,7 +110,8 @@ class TimeIndex:
         if len(slices) == 1 and self._newest:
             begin, end, first, last = self._newest[-1]
             new_begin, new_end, new_first, new_last = slices[0]
-            first, last = min(first, new_first), max(last, new_last)
+            first = min(first, new_first)
+            last = max(last, new_last)
             if end <= new_begin and new_end - begin <= SLICE_EVENTS and last - first <= GRAIN_MS:
                 self._newest[-1] = begin, new_end, first, last
                 return
@@ -116,7 +125,9 @@ class TimeIndex:
     def copy(self) -> "TimeIndex":
         """Return an index that later changes of this one do not affect."""
         other = TimeIndex()
-        other.end, other.blanks, other._slices = self.end, self.blanks.copy(), self.slices
+        other.end = self.end
+        other.blanks = self.blanks.copy()
+        other._slices = self.slices
         other.unread_from = self.unread_from
         return other
 
@@ -138,7 +149,8 @@ class TimeIndex:
 
     def restore(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         """Restore a state that `state` returned."""
-        self._slices, self._newest = load_table(arrays, "slices", lambda n: np.zeros(n, SLICE)).copy(), []
+        self._slices = load_table(arrays, "slices", lambda n: np.zeros(n, SLICE)).copy()
+        self._newest = []
         self.blanks = load_table(arrays, "blanks", lambda n: np.zeros(n, BLANK)).copy()
         self.end, self.unread_from = arrays["offsets"].tolist()
 
@@ -148,7 +160,8 @@ def _merge_old(slices: Table, end: int) -> Table:
     level = np.log2(np.maximum((end - slices["begin"]) // SLICES_PER_AGE, 1)).astype(np.int64) + 1
     group = np.unique(slices["begin"] >> level << level, return_inverse=True)[1]
     order = np.lexsort((slices["first"], group))
-    slices, group = slices[order], group[order]
+    slices = slices[order]
+    group = group[order]
     reached = np.maximum.accumulate(pairs(group, slices["last"])).imag
     gaps = np.where(group[1:] == group[:-1], slices["first"][1:] - reached[:-1], np.inf)
     cuts = np.argsort(-gaps, kind="stable")[: MOST_SLICES // 2]

@@ -31,7 +31,8 @@ def combine(hashes: I64, numbers: I64) -> I64:
 def pairs(groups: I64, numbers: I64) -> NDArray[Any]:
     """Return values that numpy sorts, searches and compares by group and then by number: complex numbers."""
     result = np.empty(len(groups), np.complex128)
-    result.real, result.imag = groups, np.clip(numbers, -ENDLESS, ENDLESS)
+    result.real = groups
+    result.imag = np.clip(numbers, -ENDLESS, ENDLESS)
     return result
 
 
@@ -69,7 +70,8 @@ class KeyTimes:
         return self._look_up(np.minimum.accumulate(self._values[::-1])[::-1], keys, times, 1, ENDLESS)
 
     def _look_up(self, values: NDArray[Any], keys: I64, times: I64, step: int, default: int) -> I64:
-        result, groups = np.full(len(keys), default, np.int64), find(self._keys, keys)
+        result = np.full(len(keys), default, np.int64)
+        groups = find(self._keys, keys)
         asked = np.flatnonzero(groups >= 0)
         positions = np.searchsorted(self._points, pairs(groups[asked], times[asked]), side="right") - 1 + step
         neighbours = values[np.clip(positions, 0, len(values) - 1)]

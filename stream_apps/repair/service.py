@@ -149,7 +149,8 @@ class RepairService:
 
     async def _round(self, name: str, partitions: Sequence[AssignedPartition]) -> None:
         """Do one job of a pipeline in each partition, and pause. A failure does not hold up the other partitions."""
-        started, failure = self._host.clock(), None
+        started = self._host.clock()
+        failure = None
         for partition in partitions:
             repairs = partition.stage.repairs[name]
             try:
@@ -168,7 +169,8 @@ class RepairService:
         self._may_have_work.set()
 
     async def _repair(self, name: str, partition: AssignedPartition) -> None:
-        stage, repairs = partition.stage, partition.stage.repairs[name]
+        stage = partition.stage
+        repairs = partition.stage.repairs[name]
         async with self._pipeline_locks[name], self._job_slots:
             self._working_since[name] = self._host.clock()
             async with partition.lock:
@@ -177,7 +179,8 @@ class RepairService:
                 return
             if (outcome := await self._recompute(name, partition, job)) is None:
                 return
-            encoder, corrected_rows = self._host.encoder(stage), []
+            encoder = self._host.encoder(stage)
+            corrected_rows = []
             for correction in outcome.corrections:
                 await self._host.publish(await self._compute(name, encoder.encode, correction))
                 if isinstance(correction, Correction):

@@ -95,7 +95,8 @@ class SliceReader:
 
     def time_bounds(self) -> tuple[int, int]:
         """Return times before and after which no event can be read."""
-        slices, blanks = self._index.slices, self._index.blanks
+        slices = self._index.slices
+        blanks = self._index.blanks
         last = int(slices["last"].max(initial=-ENDLESS))
         blanks = blanks[[bool(self._available_parts(begin, end)) for begin, end in blanks[["begin", "end"]].tolist()]]
         if len(blanks):
@@ -108,7 +109,8 @@ class SliceReader:
         """Pass the valid events in some time ranges to ``consume``, from about an offset on, until it returns False."""
         yield from self.fill_blanks(int(firsts.min()))
         first_offset = min(first_offset, self._index.unread_from)
-        times, slices = TimeRanges(firsts, lasts), self._index.slices
+        times = TimeRanges(firsts, lasts)
+        slices = self._index.slices
         slices = slices[times.overlap(slices["first"], slices["last"]) & (slices["end"] > first_offset)]
 
         def consume_events(records: RecordColumns) -> bool:
@@ -131,7 +133,8 @@ class SliceReader:
         came at 70 has lost nothing. ``complete_after``: an offset before which each range is known to need no records.
         """
         lacks = np.zeros(len(firsts), np.bool_)
-        slices, blanks = self._deleted(self._index.slices), self._deleted(self._index.blanks)
+        slices = self._deleted(self._index.slices)
+        blanks = self._deleted(self._index.blanks)
         if len(slices):
             lacks |= TimeRanges(slices["first"], slices["last"]).overlap(firsts, lasts)
             lacks &= np.minimum(first_offsets, self._index.unread_from) < slices["end"].max()
@@ -149,7 +152,9 @@ class SliceReader:
             return
         seek = Seek(max(first_time - self._stage.max_ahead_ms, 0))
         yield seek
-        remaining, unindexed, unread = [], [], blanks[blanks["is_unread"] == 1]
+        remaining = []
+        unindexed = []
+        unread = blanks[blanks["is_unread"] == 1]
         for begin, end, last, is_unread in blanks.tolist():
             cut = min(max(seek.offset, begin), end) if last >= first_time else end
             if cut > begin:
@@ -177,7 +182,8 @@ class SliceReader:
 
     def _date_deleted_blanks(self) -> Requests[None]:
         """Bound the event times of deleted blanks by the timestamp of the next record. Otherwise all times would seem lost."""
-        blanks, timestamps = self._index.blanks, list[int]()
+        blanks = self._index.blanks
+        timestamps = list[int]()
 
         def note_timestamp(records: RecordColumns) -> bool:
             timestamps.extend(records.timestamp[:1].tolist())

@@ -55,7 +55,8 @@ class CatchUpReader:
     async def stop(self) -> None:
         """Stop reading. A batch that is being processed is finished independently."""
         if self._task is not None:
-            task, self._task = self._task, None
+            task = self._task
+            self._task = None
             task.cancel()
             await asyncio.wait([task])
 

@@ -96,7 +96,8 @@ class CheckpointWriter:
                 if state.broken:
                     return
                 state.has_new_repairs = False
-                covers, since = state.stage.next_offset, time.perf_counter()
+                covers = state.stage.next_offset
+                since = time.perf_counter()
                 snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
                 snapshot["topic_id"] = state.topic_id
                 snapshot["partitions"] = self.partitions[state.stage.plan.topic]
@@ -152,7 +153,8 @@ def small_groups(states: Iterable[PartitionState]) -> Iterator[list[PartitionSta
         size = state.stage.state_bytes()
         if group and group_bytes + size > GROUP_BYTES:
             yield group
-            group, group_bytes = [], 0
+            group = []
+            group_bytes = 0
         group.append(state)
         group_bytes += size
     if group:

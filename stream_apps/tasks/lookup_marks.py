@@ -44,7 +44,8 @@ class LookupMarker:
             await asyncio.to_thread(self._lookups.read_new, table)
             position = table.end
             stages = [stage for stage in self._stages() if self._lacks_mark(stage, table, position)]
-            publisher, deliveries = await self._publisher(), []
+            publisher = await self._publisher()
+            deliveries = []
             for stage in stages:
                 mark = mark_record(stage.plan, stage.partition, table, position)
                 deliveries.append(await publisher.publish_records(stage.plan.topic, [mark]))

@@ -97,7 +97,8 @@ class _MatchingKeys:
 
     def slots(self, keys: KeyTable) -> I64:
         """Return the number of each key, int64[keys]; −1 if it does not match."""
-        known, count = len(self._slots), keys.key_count
+        known = len(self._slots)
+        count = keys.key_count
         if count > known:
             new = np.arange(known, count)
             chosen = np.ones(len(new), np.bool_)
@@ -150,9 +151,11 @@ class RowRule:
         # An order that depends on the log only, not on batch boundaries; the windows of each key are in sequence.
         at = at[np.lexsort((start[at], key[at], offset[at]))]
         self._make_room(len(self._chosen.ids))
-        end, value = _longs(rows["window_end"]), _doubles(rows[self.rule.column])
+        end = _longs(rows["window_end"])
+        value = _doubles(rows[self.rule.column])
         chosen = FinalRows(slots[key[at]], start[at], end[at], offset[at], value[at])
-        parts, first = [], 0
+        parts = []
+        first = 0
         for message_offset, message in messages:
             after = int(np.searchsorted(chosen.offset, message_offset, side="right"))
             parts += [self._evaluate(chosen, slice(first, after)), self._apply(message, message_offset, keys)]
@@ -199,7 +202,9 @@ class RowRule:
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return a copy of the state."""
-        keys, cells, known = self._used, self._used * self._cells, self._known
+        keys = self._used
+        cells = self._used * self._cells
+        known = self._known
         alerts = buffer.copy(as_words(known.alerts[:keys]))
         as_records(alerts, ALERT)["change"] = 0
         return {
@@ -216,7 +221,8 @@ class RowRule:
         self.pending.restore(state)
 
     def _make_room(self, keys: int) -> None:
-        have, self._used = len(self._known.alerts), max(keys, self._used)
+        have = len(self._known.alerts)
+        self._used = max(keys, self._used)
         if keys > have:
             more = max(keys, 2 * have) - have
             new = initial_state(self._config, more)
@@ -242,7 +248,8 @@ class SilenceRule:
     def process(self, records: Records, keys: KeyTable) -> Columns | None:
         """Evaluate the records of a batch; return alert rows."""
         slots = self._chosen.slots(keys)
-        count, n = len(self._chosen.ids), len(records.key)
+        count = len(self._chosen.ids)
+        n = len(records.key)
         self._used = max(count, self._used)
         if count > len(self._keys):
             self._keys = np.concatenate([self._keys, _not_seen(max(count, 2 * len(self._keys)) - len(self._keys))])
@@ -274,7 +281,8 @@ class SilenceRule:
 
     def begin(self, clock: PartitionClock) -> None:
         """Start within the log. Only valid if `can_begin`."""
-        self._listener["time"], self._upstream_times = clock.partition_time, clock.upstream_times.copy()
+        self._listener["time"] = clock.partition_time
+        self._upstream_times = clock.upstream_times.copy()
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return a copy of the state."""
@@ -286,7 +294,8 @@ class SilenceRule:
     def restore(self, state: Mapping[str, NDArray[Any]]) -> None:
         """Restore a state that `state` returned."""
         self._listener = as_records(state["st"][None].copy(), LISTENER)
-        self._upstream_times, self._keys = state["ups"].copy(), as_records(state["si"].copy(), LISTENED)
+        self._upstream_times = state["ups"].copy()
+        self._keys = as_records(state["si"].copy(), LISTENED)
         self._used = len(self._keys)
 
 
@@ -394,7 +403,8 @@ class AlertOperator(Follower):
 
     def correction_job(self, slots: Sequence[int], basis: int) -> CorrectionJob:
         """Return the job for some of the `pending_keys`. ``basis`` is the offset after the processed records."""
-        evaluator, aggregation = self._evaluator, self._aggregation
+        evaluator = self._evaluator
+        aggregation = self._aggregation
         assert isinstance(evaluator, RowRule)
         ids = evaluator.key_ids(slots, aggregation)
         columns = [column.tolist() for column in aggregation.key_columns(ids)][: len(aggregation.pipeline.key)]

@@ -34,9 +34,11 @@ def rule_configuration(rule: AlertRule) -> Rule:
     c = rule.condition
     assert not isinstance(c, Silence)
     if isinstance(c, ZScore):
-        above, below = float(c.beyond), -float(c.beyond)
+        above = float(c.beyond)
+        below = -float(c.beyond)
     else:
-        above, below = np.inf if c.above is None else float(c.above), -np.inf if c.below is None else float(c.below)
+        above = np.inf if c.above is None else float(c.above)
+        below = -np.inf if c.below is None else float(c.below)
     common = Rule(THRESHOLD, rule.raise_after, rule.clear_after, above, below, float(c.margin))
     if isinstance(c, ZScore):
         calm = c.learns == "calm"
@@ -56,7 +58,8 @@ def cells_per_key(rule: Rule) -> int:
 def initial_state(rule: Rule, keys: int) -> RuleState:
     """Return the state of keys that have had no rows."""
     cells = keys * cells_per_key(rule)
-    alerts, history = np.zeros(keys, ALERT), np.zeros(cells, CELL)
+    alerts = np.zeros(keys, ALERT)
+    history = np.zeros(cells, CELL)
     for name in ("open", "previous", "fired"):
         alerts[name] = NO_TIME
     history["day"] = NO_TIME

@@ -137,7 +137,8 @@ def copy_events(
     columns |= upstream_columns(partition, events.offset, index)
     if selection is not None:
         columns["upstream_generation"] = longs(np.full(len(events), generation))
-    times, rows = events.events.longs(event_time).values, np.flatnonzero(events.kind == EVENT)
+    times = events.events.longs(event_time).values
+    rows = np.flatnonzero(events.kind == EVENT)
     if len(rows) == len(events):
         return columns, times
     return {name: take(column, rows) for name, column in columns.items()}, times[rows]
@@ -254,7 +255,8 @@ class RowRepartition(_Repartition, Follower):
         aggregated = flow.aggregated
         assert aggregated is not None
         columns = EventColumns(aggregated.columns | aggregated.states, np.ones(len(aggregated.keys), np.bool_), ())
-        offset, start = columns.longs("source_offset").values, columns.longs("window_start").values
+        offset = columns.longs("source_offset").values
+        start = columns.longs("window_start").values
         no_versions = longs(np.zeros_like(offset), np.zeros(len(offset), np.bool_))
         rows = rows_as_events(aggregated.aggregation.pipeline.key, columns.columns, offset, no_versions)
         final = np.flatnonzero(columns.longs("final").values)
@@ -272,7 +274,8 @@ class RowRepartition(_Repartition, Follower):
 
 def _least_next_start(aggregation: Aggregation) -> int:
     """Return the least start of a window that is open, or that an event can open without being behind the partition."""
-    pipeline, windows = aggregation.pipeline, aggregation.windows
+    pipeline = aggregation.pipeline
+    windows = aggregation.windows
     if windows.partition_time == NO_TIME:
         return NO_TIME
     return windows.least_start(pipeline.window.first_start(windows.partition_time - pipeline.lateness_ms))

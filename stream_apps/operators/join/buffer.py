@@ -49,7 +49,8 @@ class EventBuffer:
         """Append a copy of events."""
         if not (count := len(events[self._event_time])):
             return
-        parts, chunks = [events], self._chunks
+        parts = [events]
+        chunks = self._chunks
         # Like the digits of a binary counter: each event is copied only a few times.
         while chunks and chunks[-1].count <= 2 * count and chunks[-1].count + count <= CHUNK_EVENTS:
             count += chunks[-1].count
@@ -58,7 +59,8 @@ class EventBuffer:
 
     def take_before(self, time: int) -> list[Columns]:
         """Remove and return the events before a time."""
-        taken, remaining = [], []
+        taken = []
+        remaining = []
         for chunk in self._chunks:
             if chunk.first >= time:
                 remaining.append(chunk)
@@ -90,7 +92,8 @@ class EventBuffer:
         """Return the events through the time ``last`` that have one of these keys, and possibly others."""
         chunks = [chunk for chunk in self._chunks if chunk.first <= last]
         is_selective = SELECTIVE_RATIO * len(key_hashes) < sum(chunk.count for chunk in chunks)
-        keys, parts = np.sort(key_hashes) if is_selective else None, []
+        keys = np.sort(key_hashes) if is_selective else None
+        parts = []
         for chunk in chunks:
             is_needed = values_of(chunk.events, self._event_time) <= last
             if keys is not None:

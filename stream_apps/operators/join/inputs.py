@@ -17,7 +17,8 @@ from fluvial.stream_apps.operators.protocol import Flow, OperatorContext
 from fluvial.stream_apps.repair.ranges import combine
 from fluvial.stream_apps.validation import take_batch
 
-LEFT, RIGHT = 0, 1
+LEFT = 0
+RIGHT = 1
 # Ticks and the events of a busy topic are seconds apart. That must not count as being ahead.
 TOLERATED_LEAD_MS = MINUTE_MS
 # Only needed while no partition of the join is in this process to shorten the list.
@@ -89,7 +90,8 @@ class JoinInput(EventRepartition):
 
 def _identity_hashes(join: PlannedJoin, events: EventColumns) -> Longs:
     """Return a hash of the identity of each right event (R16, R17). It is only compared with those of the same key."""
-    hashes, has_identity = np.zeros(len(events), np.int64), np.zeros(len(events), np.bool_)
+    hashes = np.zeros(len(events), np.int64)
+    has_identity = np.zeros(len(events), np.bool_)
     for seed, name in enumerate(join.identity):
         decides = ~has_identity & ~is_null(events.columns[name])
         np.copyto(hashes, hash_values(events.columns[name], seed), where=decides)

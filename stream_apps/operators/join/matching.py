@@ -20,7 +20,8 @@ from fluvial.stream_apps.repair.ranges import combine, hash_keys
 Columns = dict[str, Column]
 
 # Of the events of a side: the hash of the `on` fields, and partition and offset in their topic as one number.
-KEY_HASH, ORIGIN = "__key", "__origin"
+KEY_HASH = "__key"
+ORIGIN = "__origin"
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,11 +62,13 @@ def take_events(events: Columns, rows: I64) -> Columns:
 
 def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64, version: int | None) -> JoinResult:
     """Return the joined event of each left one. ``numbers`` become their offsets; a correction has a ``version``."""
-    count, times = len(numbers), values_of(lefts, join.left.event_time)
+    count = len(numbers)
+    times = values_of(lefts, join.left.event_time)
     left_keys, right_keys, key_count = _key_ids(join, lefts, rights)
     right_times = values_of(rights, join.left.event_time)
     order = np.lexsort((values_of(rights, ORIGIN), right_times))
-    right_keys, right_times = right_keys[order], right_times[order]
+    right_keys = right_keys[order]
+    right_times = right_times[order]
     candidates = _KeyTimes(right_keys, right_times, key_count)
     interval_starts = times - join.before_ms
     interval_ends = times + join.within_ms + 1
@@ -120,7 +123,8 @@ class _KeyTimes:
         # A stable order by key, but several times as fast.
         bits = len(times).bit_length()
         self._order = np.sort(keys << bits | np.arange(len(times))) & ((1 << bits) - 1)
-        self._bounds, self._times = run_bounds(keys, key_count), times[self._order]
+        self._bounds = run_bounds(keys, key_count)
+        self._times = times[self._order]
 
     def count_before(self, keys: I64, times: I64) -> I64:
         """Return how many instants have a smaller key, or the same key and an earlier time."""
@@ -148,7 +152,8 @@ class _Repeats:
             return None
         order = np.argsort(codes, kind="stable")
         pairs = np.flatnonzero(np.diff(codes[order]) == 0)
-        earlier, later = rows[order[pairs]], rows[order[pairs + 1]]
+        earlier = rows[order[pairs]]
+        later = rows[order[pairs + 1]]
         is_near = times[later] - times[earlier] <= interval_ms
         return cls(keys[later[is_near]], times[earlier[is_near]], times[later[is_near]], key_count)
 

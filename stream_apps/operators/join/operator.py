@@ -72,7 +72,8 @@ class JoinOperator(Operator):
         assert pipeline.rekey is not None
         assert pipeline.rekey.join is not None
         self.pipeline = pipeline
-        self._rekey, self._join = pipeline.rekey, pipeline.rekey.join
+        self._rekey = pipeline.rekey
+        self._join = pipeline.rekey.join
         self.name = f"rekey:{self._rekey.topic}"
         self.fingerprint = rekey_fingerprint(self._rekey)
         self._partition = partition
@@ -81,7 +82,8 @@ class JoinOperator(Operator):
         self._selection = _NewCopies(pipeline, generation=generation, upstream_partitions=2 * upstream_partitions)
         self._announced: dict[int, int] = {}
         self.time = -ENDLESS
-        self._lefts, self._rights = EventBuffer(pipeline.event_time), EventBuffer(pipeline.event_time)
+        self._lefts = EventBuffer(pipeline.event_time)
+        self._rights = EventBuffer(pipeline.event_time)
         # Left events before this time have been published, or are late.
         self._released_before = -ENDLESS
         self._last_number = -1
@@ -115,9 +117,11 @@ class JoinOperator(Operator):
         Raises:
             PipelineError: a function of the pipeline fails.
         """
-        join, batch = self._join, self._selection.apply(flow.records, flow.batch)[0]
+        join = self._join
+        batch = self._selection.apply(flow.records, flow.batch)[0]
         bounds = np.maximum(self._advance_time(batch) - join.delay_ms, -ENDLESS)
-        times, is_event = batch.events.longs(join.left.event_time).values, batch.kind == EVENT
+        times = batch.events.longs(join.left.event_time).values
+        is_event = batch.kind == EVENT
         from_right = is_right(batch.events)
         accepted_from = bounds + join.within_ms * (from_right & (bounds > -ENDLESS))
         # The time of the last left event that each event is, or can match.
@@ -161,7 +165,8 @@ class JoinOperator(Operator):
         """Publish the left events before a time, and announce it."""
         if bound <= self._released_before:
             return
-        join, columns = self._join, dict[str, Column]()
+        join = self._join
+        columns = dict[str, Column]()
         if parts := self._lefts.take_before(bound):
             lefts = concat_events(parts)
             lefts = take_events(lefts, np.argsort(values_of(lefts, join.left.event_time), kind="stable"))
@@ -188,7 +193,8 @@ class JoinOperator(Operator):
         return numbers
 
     def _count(self, batch: StageBatch, is_late: Mask) -> None:
-        kinds, late = np.bincount(batch.kind, minlength=FILTERED + 1).tolist(), int(is_late.sum())
+        kinds = np.bincount(batch.kind, minlength=FILTERED + 1).tolist()
+        late = int(is_late.sum())
         self._counts.update(
             ticks=kinds[PARTITION_TICK], aggregated=kinds[EVENT] - late, late=late, filtered=kinds[FILTERED]
         )

@@ -44,7 +44,8 @@ class JoinPacer:
         for tp, stage in stages.items():
             for join in stage.operators_of(JoinOperator):
                 times[tp.topic] = min(join.time, times.get(tp.topic, join.time))
-        live, behind = set[TP](), set[TP]()
+        live = set[TP]()
+        behind = set[TP]()
         for tp, stage in stages.items():
             for branch in stage.branches:
                 side = branch.head
@@ -58,7 +59,8 @@ class JoinPacer:
             consumer.resume_partitions(resumed)
         if live:  # each time, because a rebalance resumes all partitions
             consumer.pause_partitions(live)
-        self._paused, self.waiting_in_catch_up = live, behind
+        self._paused = live
+        self.waiting_in_catch_up = behind
 
     def _must_wait(self, side: JoinInput, join_time: int) -> bool:
         # Without a backlog, events only come as fast as they happen, and other pipelines need them at once.

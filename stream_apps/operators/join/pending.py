@@ -37,7 +37,10 @@ class JoinRepairs(RepairQueue):
     def add(self, keys: I64, firsts: I64, lasts: I64) -> None:
         """Add an entry for each late event. The left events in these ranges must no longer be waiting."""
         entries = np.zeros(len(keys), ENTRY)
-        entries["key"], entries["first"], entries["last"], entries["events"] = keys, firsts, lasts, 1
+        entries["key"] = keys
+        entries["first"] = firsts
+        entries["last"] = lasts
+        entries["events"] = 1
         self._add(entries)
         self._merge_added()
 
@@ -61,7 +64,8 @@ class JoinRepairs(RepairQueue):
         cuts = np.argsort(-gaps)[: MERGED_ENTRIES - 1]
         starts = np.concatenate([[0], np.sort(cuts[gaps[cuts] > 0]) + 1])
         merged = np.zeros(len(starts), ENTRY)
-        merged["has_all_keys"], merged["first"] = 1, entries["first"][starts]
+        merged["has_all_keys"] = 1
+        merged["first"] = entries["first"][starts]
         merged["last"] = np.maximum.reduceat(entries["last"], starts)
         merged["events"] = np.add.reduceat(entries["events"], starts)
         return merged

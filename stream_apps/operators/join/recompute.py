@@ -76,7 +76,8 @@ class JoinRecomputation:
         if not any(len(part[ORIGIN]) for part in self._lefts):
             return []
         job = self._job
-        lefts, rights = _without_repeated_copies(self._lefts), _without_repeated_copies(self._rights)
+        lefts = _without_repeated_copies(self._lefts)
+        rights = _without_repeated_copies(self._rights)
         count = len(lefts[ORIGIN])
         version = version_of(job.generation, job.index.end)
         joined = join_events(self._join, lefts, rights, np.arange(count), version).batch
@@ -90,8 +91,10 @@ class JoinRecomputation:
         return bool(self._can_be_divided and self._count > MOST_EVENTS)
 
     def _collect(self, batch: StageBatch, left_ranges: "_Ranges", right_ranges: "_Ranges") -> None:
-        join, copies = self._join, batch.events
-        keys, times = hash_keys(key_spans(copies.columns, join.left.on)), copies.longs(join.left.event_time).values
+        join = self._join
+        copies = batch.events
+        keys = hash_keys(key_spans(copies.columns, join.left.on))
+        times = copies.longs(join.left.event_time).values
         is_current = (batch.kind == EVENT) & (copies.longs("upstream_generation").values == self._job.generation)
         lefts = np.flatnonzero(is_current & ~is_right(copies) & left_ranges.contain(keys, times))
         rights = np.flatnonzero(is_current & is_right(copies) & right_ranges.contain(keys, times))
@@ -104,7 +107,8 @@ class _Ranges:
     """The keys and times of entries, each extended at both ends."""
 
     def __init__(self, entries: Table, before_ms: int, after_ms: int) -> None:
-        of_key, of_all = entries[entries["has_all_keys"] == 0], entries[entries["has_all_keys"] == 1]
+        of_key = entries[entries["has_all_keys"] == 0]
+        of_all = entries[entries["has_all_keys"] == 1]
         self._of_key = KeyRanges(of_key["key"], of_key["first"] - before_ms, of_key["last"] + after_ms)
         self._of_all = TimeRanges(of_all["first"] - before_ms, of_all["last"] + after_ms)
 

@@ -75,7 +75,8 @@ class Enrichment:
     def apply(self, batch: StageBatch) -> StageBatch:
         """Return a batch with the fields of the lookups."""
         for lookup, table, position in zip(self.pipeline.join, self.tables, self.positions, strict=True):
-            keys, times = as_key_text(batch.events.columns[lookup.event_field]), _times(self.pipeline, batch)
+            keys = as_key_text(batch.events.columns[lookup.event_field])
+            times = _times(self.pipeline, batch)
             batch = _with_columns(batch, table.fields_of(table.match(keys, times, position)))
         return batch
 
@@ -90,7 +91,8 @@ class Enrichment:
         for lookup, table, position, own_marks in zip(
             self.pipeline.join, self.tables, self.positions, marks, strict=True
         ):
-            keys, times = as_key_text(batch.events.columns[lookup.event_field]), _times(self.pipeline, batch)
+            keys = as_key_text(batch.events.columns[lookup.event_field])
+            times = _times(self.pipeline, batch)
             former = own_marks["position"]
             rows = table.match(keys, times, position)
             matches = [(np.arange(len(batch)), rows.copy(), until)]
@@ -136,9 +138,11 @@ class LiveEnrichment:
         Raises:
             FluvialError: the versions before a mark cannot be read.
         """
-        pipeline, changes = self.current.pipeline, []
+        pipeline = self.current.pipeline
+        changes = []
         for number, (lookup, table) in enumerate(zip(pipeline.join, self.current.tables, strict=True)):
-            firsts, positions = [0], [self.current.positions[number]]
+            firsts = [0]
+            positions = [self.current.positions[number]]
             for row, position in _marks(records, batch, table):
                 if position > positions[-1]:
                     self._require(table, position)
@@ -146,7 +150,8 @@ class LiveEnrichment:
                         changes.append(LookupChange(int(batch.offset[row]), number, positions[-1], valid_from))
                     firsts.append(row)
                     positions.append(position)
-            keys, times = as_key_text(batch.events.columns[lookup.event_field]), _times(pipeline, batch)
+            keys = as_key_text(batch.events.columns[lookup.event_field])
+            times = _times(pipeline, batch)
             parts = [
                 table.match(keys[first:after], times[first:after], position)
                 for (first, after), position in zip(pairwise([*firsts, len(batch)]), positions, strict=True)
@@ -183,7 +188,8 @@ class LiveEnrichment:
             if log != _log_number(table):
                 raise self._lost_versions(table, "was deleted and created again")
             self._require(table, position)
-        self.current, self.unmatched = replace(self.current, positions=positions), int(arrays["unmatched"][0])
+        self.current = replace(self.current, positions=positions)
+        self.unmatched = int(arrays["unmatched"][0])
 
     def _require(self, table: LookupTable, position: int) -> None:
         if table.end < position:  # another process has written the mark

@@ -53,7 +53,8 @@ class _Order:
 
     def search(self, keys: I64, times: I64) -> I64:
         """Return the row of that version, or `NO_VERSION`."""
-        places, rows = self.places_after(keys, times), np.full(len(keys), NO_VERSION)
+        places = self.places_after(keys, times)
+        rows = np.full(len(keys), NO_VERSION)
         has_version = places > self.bounds[keys]
         rows[has_version] = self.rows[places[has_version] - 1]
         return rows
@@ -109,7 +110,8 @@ class LookupTable:
         self._lock = threading.Lock()
         self._keys = Interner()
         self._texts = {name: Interner() for name, kind in lookup.fields.items() if kind == "string"}
-        nothing, none = np.zeros(0, np.int64), np.array([NO_VERSION])
+        nothing = np.zeros(0, np.int64)
+        none = np.array([NO_VERSION])
         fields = {name: _null_field(kind) for name, kind in lookup.fields.items()}
         order = _Order(np.zeros(1, np.int64), nothing, nothing)
         self._versions = _Versions(order, _last_versions(order), none, none, fields)
@@ -124,7 +126,8 @@ class LookupTable:
     def match(self, keys: Spans, times: I64, position: int) -> I64:
         """Return the row of the version that is valid for each key and time (epoch ms), or `NO_VERSION`."""
         with self._lock:
-            versions, ids = self._versions, self._keys.ids([keys])
+            versions = self._versions
+            ids = self._keys.ids([keys])
             key_count = len(versions.last) - 1
             if self._keys.count > key_count + MOST_UNKNOWN_KEYS:
                 self._forget_unknown_keys()
@@ -154,7 +157,9 @@ class LookupTable:
         return int(times.min()) if len(times) else None
 
     def _with_versions(self, columns: Mapping[str, Column], offsets: I64) -> _Versions:
-        before, valid_from, deleted = self._versions, columns[VALID_FROM], columns[DELETED]
+        before = self._versions
+        valid_from = columns[VALID_FROM]
+        deleted = columns[DELETED]
         assert isinstance(valid_from, Longs)
         assert isinstance(deleted, Longs)
         self._forget_unknown_keys()
@@ -186,7 +191,8 @@ class LookupTable:
             )
         added = take(concat_columns([column, take(before, np.array([NO_VERSION]))]), sources)
         assert isinstance(added, Doubles | Longs)
-        values, valid = np.concatenate([before.values[:-1], added.values]), np.append(before.valid[:-1], added.valid)
+        values = np.concatenate([before.values[:-1], added.values])
+        valid = np.append(before.valid[:-1], added.valid)
         return Doubles(values, valid) if isinstance(before, Doubles) else Longs(values, valid)
 
     def _forget_unknown_keys(self) -> None:
@@ -198,7 +204,8 @@ class LookupTable:
 
 def _last_versions(order: _Order) -> I64:
     last = np.empty((len(order.bounds), 2), np.int64)
-    last[:-1, 0], last[:-1, 1] = order.valid_from[order.bounds[1:] - 1], order.rows[order.bounds[1:] - 1]
+    last[:-1, 0] = order.valid_from[order.bounds[1:] - 1]
+    last[:-1, 1] = order.rows[order.bounds[1:] - 1]
     last[-1] = _BEFORE_ALL_TIMES, NO_VERSION
     return last
 

@@ -14,7 +14,8 @@ def late_events(
 ) -> tuple[Spans, dict[str, Column]]:
     """Return the record keys and the columns of ``fluvial.LateEvent``. ``records`` contain those of the batch."""
     offsets = batch.offset[late.record]
-    rows, count = np.searchsorted(records.offset, offsets), len(offsets)
+    rows = np.searchsorted(records.offset, offsets)
+    count = len(offsets)
     keys = records.key.take(rows)
     return keys, {
         "pipeline": repeat_text(pipeline.name, count),

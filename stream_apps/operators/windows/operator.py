@@ -140,7 +140,8 @@ class WindowOperator(Operator):
         if not flow.is_backlog:
             self.flush(Flush(FlushReason.END_OF_BACKLOG), flow.output)
         if len(aggregated.late.record):
-            pipeline, generation = self.aggregation.pipeline, self.aggregation.generation
+            pipeline = self.aggregation.pipeline
+            generation = self.aggregation.generation
             flow.output.late.append(late_events(pipeline, generation, flow.records, batch, aggregated.late))
 
     def flush(self, request: Flush, output: StageOutput) -> None:
@@ -265,7 +266,8 @@ class WindowOperator(Operator):
 
     def _requested_keys(self, flow: Flow) -> dict[int, Sequence[Spans]]:
         """Return the keys whose fields are in requests for the correction of this pipeline's alerts, by offset (R80)."""
-        aggregation, batch = self.aggregation, flow.batch
+        aggregation = self.aggregation
+        batch = flow.batch
         if not can_have_unmet_keys(aggregation.pipeline):
             return {}
         ticks = np.searchsorted(flow.records.offset, batch.offset[batch.kind != EVENT])

@@ -41,7 +41,8 @@ class Previews:
 
     def note(self, batch: StageBatch, partition_time: int) -> None:
         """Take note of the valid records of a batch. ``partition_time`` is that after them."""
-        events, self._partition_time = batch.events, partition_time
+        events = batch.events
+        self._partition_time = partition_time
         is_copy = (batch.kind == EVENT) & (events.longs("upstream_generation").values == self._generation)
         is_preview = events.longs(UPSTREAM_VERSION).values == PREVIEW
         if len(final := np.flatnonzero(is_copy & ~is_preview)):
@@ -59,8 +60,10 @@ class Previews:
         if not self._parts:
             return None
         events = _events_of(self._parts[0])
-        offsets, count = events.longs(_OFFSET).values, len(events.ok)
-        kinds, no_ticks = np.full(count, EVENT, np.uint8), np.zeros(count, np.int64)
+        offsets = events.longs(_OFFSET).values
+        count = len(events.ok)
+        kinds = np.full(count, EVENT, np.uint8)
+        no_ticks = np.zeros(count, np.int64)
         batch = StageBatch(kinds, offsets, no_ticks, repeat_text(None, count), np.full(count, -1), events)
         return reject_invalid_events(self._pipeline, batch)[0]
 
@@ -77,7 +80,8 @@ class Previews:
         """Restore what `state` returned, if the checkpoint has it."""
         self._partition_time = partition_time
         if arrays:
-            self._finals, self.newest = [arrays["finals"].T.copy()], int(arrays["newest"][0])
+            self._finals = [arrays["finals"].T.copy()]
+            self.newest = int(arrays["newest"][0])
             self._parts = [columns] if (columns := restore_columns(part_of("copies", arrays))) else []
 
     def _drop_outdated(self) -> None:

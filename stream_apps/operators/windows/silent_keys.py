@@ -128,7 +128,8 @@ def _ticks_within(aggregation: Aggregation, is_wanted: Mask, key_ids: I64, key_l
     np.minimum.at(limits, record_key_ids[key_ids], key_limits)
     limits[-1] = NO_TIME
     window_keys, ends = aggregation.open_ends()
-    closing_ms, owners = ends + aggregation.pipeline.lateness_ms, record_key_ids[window_keys]
+    closing_ms = ends + aggregation.pipeline.lateness_ms
+    owners = record_key_ids[window_keys]
     is_due = is_wanted & (closing_ms <= limits[owners])
     instants = np.full(len(limits), NO_TIME)
     np.maximum.at(instants, owners[is_due], closing_ms[is_due])

@@ -200,7 +200,8 @@ class Erasure:
         count = 0
         async with TopicSource(self._settings.kafka, matcher.topic.name) as source:
             bounds = (await source.extent(0)).bounds
-            done, total = 0, sum(end - first for first, end in bounds.values())
+            done = 0
+            total = sum(end - first for first, end in bounds.values())
             async for batch in source.read(bounds):
                 count += await asyncio.to_thread(self._add_records, matcher, await asyncio.to_thread(batch.columns))
                 done += batch.next_offset - batch.first_offset
@@ -289,7 +290,8 @@ class Erasure:
 
     def _delete_rows(self, report: ReportProgress) -> dict[str, ErasedWindows]:
         """Delete the rows of all tables. Return the same deletions by result topic, for rows that are published later."""
-        cassandra, windows = self._settings.cassandra, {}
+        cassandra = self._settings.cassandra
+        windows = {}
         until_ms = max([self._expected.newest_ms, *(rows.newest_ms for rows in self._tables)])
         result_topics = {pipeline.name: pipeline.result_topic for pipeline in self._catalog.pipelines}
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:

@@ -99,7 +99,8 @@ class SubjectTables:
             return None
         expired = expired_range(self._session, table, lifetime)
         read = self._find_partitions if is_partitioned_by_id and table.bucket else self._find_single_rows
-        rows, parts = TableRows(table), read_around_expired(partial(read, table), expired)
+        rows = TableRows(table)
+        parts = read_around_expired(partial(read, table), expired)
         for part in parts:
             rows.merge(part)
         if is_partitioned_by_id and catalogues_of(self._session, table.keyspace):
@@ -127,7 +128,8 @@ class SubjectTables:
         return max(worker_generation, generation_of(rows.written))
 
     def _delete_windows(self, rows: TableRows, until_ms: int, worker_generation: int) -> int:
-        table, by_row = rows.table, self._subject.field not in _key_names(rows.table)
+        table = rows.table
+        by_row = self._subject.field not in _key_names(rows.table)
         conditions = [f"{protect_name(name)} = ?" for name in table.partition_columns]
         if by_row:
             conditions += [f"{protect_name(name)} = ?" for name in (table.time, *table.then)]
@@ -140,13 +142,15 @@ class SubjectTables:
             generation = max(worker_generation, generation_of(rows.written), *self._replay_generations(table))
             timestamp = last_version(generation)
         else:  # raw readings are written at their event time in µs
-            generation, timestamp = worker_generation, max(rows.written, until_ms * 1000)
+            generation = worker_generation
+            timestamp = max(rows.written, until_ms * 1000)
         values = [(timestamp, *key) if by_row else (timestamp, *key, until_ms) for key in sorted(rows.keys, key=str)]
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
         return generation
 
     def _find_partitions(self, table: QueryTable, times: TimeSlice) -> TableRows:
-        rows, position = TableRows(table), _key_names(table).index(self._subject.field)
+        rows = TableRows(table)
+        position = _key_names(table).index(self._subject.field)
         partitions = select_partitions(self._session, table, times)
         rows.keys = {key for key in partitions if str(key[position]) in self._subject.ids}
         where = [f"{protect_name(name)} = ?" for name in table.partition_columns] + times.conditions(table)
@@ -159,7 +163,8 @@ class SubjectTables:
         return rows
 
     def _find_single_rows(self, table: QueryTable, times: TimeSlice) -> TableRows:
-        rows, primary_key = TableRows(table), [*table.partition_columns, *table.clustering_columns]
+        rows = TableRows(table)
+        primary_key = [*table.partition_columns, *table.clustering_columns]
         names = list(dict.fromkeys([*primary_key, table.time, *(["pipeline"] if table.name == ALERTS else [])]))
         selection = ", ".join([*map(protect_name, names), _write_time(table)])
         cql = f"SELECT {selection} FROM {_full_name(table)}{times.filter(table)}"  # noqa: S608 (quoted)
@@ -180,7 +185,8 @@ class SubjectTables:
         return str(row[self._subject.field]) in self._subject.ids
 
     def _find_series(self, table: QueryTable) -> Iterator[str]:
-        position, ids = _key_names(table).index(self._subject.field), self._subject.ids
+        position = _key_names(table).index(self._subject.field)
+        ids = self._subject.ids
         for prefix in [key_text((text,)) for text in ids] if position == 0 else [""]:
             for text, _, _ in all_series(self._session, table.keyspace, table=table.name, prefix=prefix):
                 if parse_key(text)[position] in ids:
@@ -218,7 +224,8 @@ class ExpectedRows:
 
         ``offsets`` are those of all records in the pipeline's source, if they are known.
         """
-        times, table = columns[time_field], pipeline.table
+        times = columns[time_field]
+        table = pipeline.table
         assert isinstance(times, Longs)
         rows = rows[times.valid[rows] & (times.values[rows] >= EARLIEST_MS) & (times.values[rows] < LATEST_MS)]
         self.newest_ms = int(times.values[rows].max(initial=self.newest_ms))

@@ -156,7 +156,8 @@ class RecordMatcher:
         return matches
 
     def _in_alert_requests(self, records: RecordColumns) -> Mask:
-        keys, offsets = {pipeline.name: pipeline.key for pipeline in self._pipelines}, []
+        keys = {pipeline.name: pipeline.key for pipeline in self._pipelines}
+        offsets = []
         for offset, request in requests_with_fields(records, np.flatnonzero(records.value.length < 0)):
             column = dict(zip(keys.get(request.pipeline, ()), request.fields, strict=False)).get(self._subject.field)
             if column is not None and has_id(column, self._ids).any():

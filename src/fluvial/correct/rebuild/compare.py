@@ -68,7 +68,8 @@ def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> 
     """Return the differences between two descriptions of a pipeline that are known to differ."""
     changes = []
     for part in dict.fromkeys([*declared, *stored] if stored else []):
-        before, after = stored.get(part), declared.get(part)
+        before = stored.get(part)
+        after = declared.get(part)
         if part == DIGEST or before == after:
             continue
         if before is None or after is None:
@@ -82,7 +83,8 @@ def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
     """Return why the checkpoints of a topic do not fit its log, and whether events are gone; None if they fit."""
     log = deployed.log(topic)
     for partition, manifest in sorted(deployed.checkpoints_of(topic).items()):
-        stored_id, partitions = manifest.values.get("topic_id"), manifest.values.get("partitions")
+        stored_id = manifest.values.get("topic_id")
+        partitions = manifest.values.get("partitions")
         if not log.end_offsets or (stored_id and log.topic_id and stored_id != log.topic_id):
             return f"topic {topic} was deleted{' and created again' if log.end_offsets else ''}", True
         if partition >= len(log.end_offsets) or manifest.next_offset > log.end_offsets[partition]:
@@ -123,7 +125,8 @@ def rule_notes(plans: Mapping[str, TopicPlan], declared: Iterable[AlertRule], de
 
 
 def _is_declared_otherwise(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> bool:
-    name, rebuild = pipeline.name, deployed.deployment.rebuilds.get(pipeline.name)
+    name = pipeline.name
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is not None and rebuild.status != "removed" and rebuild.digest != declaration_digest(pipeline):
         return True
     if pipeline.rekey is not None and pipeline.is_repartitioned:
@@ -149,7 +152,8 @@ def _copies_differ(rekey: PlannedRekey, deployed: Deployed) -> bool:
 
 
 def _rule_changes(rule: AlertRule, pipeline: PlannedPipeline, deployed: Deployed) -> list[str]:
-    fingerprint, rebuild = rule_fingerprint(rule), deployed.deployment.rebuilds.get(pipeline.name)
+    fingerprint = rule_fingerprint(rule)
+    rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     digests = [state.fingerprint for state in deployed.current(f"alert:{rule.name}", pipeline.name)]
     if rebuild is not None and rule.name in rebuild.rules:
         if not all(map(fingerprint.matches, [*digests, rebuild.rules[rule.name]])):

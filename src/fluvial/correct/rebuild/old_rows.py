@@ -105,7 +105,8 @@ class OldRows:
         return withdrawn
 
     def _select(self, table: str) -> Iterator[pa.Table]:
-        begin, keeps_below = self._rebuild.deletes_from, self._rebuild.keeps_below
+        begin = self._rebuild.deletes_from
+        keeps_below = self._rebuild.keeps_below
         if keeps_below >= self._generation:
             return
         for part in self._rows.scan(table, ALL_TIMES if begin is None else WindowRange(begin, LATEST_MS)):

@@ -305,7 +305,8 @@ class _ChangePlanner:
 
     def _has_same_rows(self, pipeline: PlannedPipeline) -> bool:
         """Return whether a rebuild of a pipeline would only repeat its rows, possibly with more columns."""
-        rebuild, new_columns = self._deployment.rebuilds.get(pipeline.name), self._tables[pipeline.name].added
+        rebuild = self._deployment.rebuilds.get(pipeline.name)
+        new_columns = self._tables[pipeline.name].added
         ends = dict(enumerate(rebuild.end_offsets)) if rebuild and rebuild.topic == pipeline.source else {}
         states = self._deployed.current(pipeline.name, pipeline.name)
         return (
@@ -351,7 +352,8 @@ class _ChangePlanner:
     # --- rebuilds
 
     def _plan_rebuild(self, step: Step, reasons: Sequence[str]) -> Rebuild:
-        pipeline, event_topic = step.declared, self._event_topic(step)
+        pipeline = step.declared
+        event_topic = self._event_topic(step)
         if isinstance(pipeline, PlannedPipeline) and event_topic in self._emptied:
             self._summary(pipeline)
         generation = self._next_generation(step)
@@ -389,7 +391,8 @@ class _ChangePlanner:
 
     def _next_generation(self, step: Step) -> int:
         """Return a generation above all that the rows and the state of a step can have."""
-        name, current = step.name, self._deployment.generation(step.name)
+        name = step.name
+        current = self._deployment.generation(step.name)
         used = [replay.generation for replay in self._rows.replays(name)]
         used += [summary.generation] if (summary := self._summaries.get(name)) else []
         used += [self._lost_generations.get(name, -1)]
@@ -407,7 +410,8 @@ class _ChangePlanner:
 
     def _has_other_windows(self, pipeline: PlannedPipeline) -> bool:
         """Return whether the table keeps rows whose windows may overlap the new ones."""
-        window, stored = pipeline.window, self._deployed.description(pipeline.name).get("window")
+        window = pipeline.window
+        stored = self._deployed.description(pipeline.name).get("window")
         return window.is_tiled and stored != window.describe() and not self._tables[pipeline.name].replaced_because
 
     def _removal(self, name: str) -> Rebuild:
@@ -424,7 +428,8 @@ class _ChangePlanner:
     # --- descriptions
 
     def _describe(self, step: Step, rebuild: Rebuild, reasons: Sequence[str]) -> Change:
-        generation, pipeline = self._settings.worker.generation + rebuild.raised_by, step.declared
+        generation = self._settings.worker.generation + rebuild.raised_by
+        pipeline = step.declared
         if isinstance(pipeline, PlannedRekey):
             effect = f"create the topic again, and copy {pipeline.source} to it"
             return Change(step.name, "rebuild", generation, tuple(reasons), (effect,))
@@ -442,7 +447,8 @@ class _ChangePlanner:
         )
 
     def _reading_effects(self, step: Step, rebuild: Rebuild) -> Iterator[str]:
-        limit, horizon = self._rebuilds.limits[step.name], rebuild.horizon
+        limit = self._rebuilds.limits[step.name]
+        horizon = rebuild.horizon
         windows = f"the windows from {iso_from_ms(horizon.complete_from)} on" if horizon else "all windows"
         if rebuild.topic:
             logs = [
@@ -475,7 +481,8 @@ class _ChangePlanner:
             yield f"evaluate {', '.join(rebuild.rules)} again: receivers of alerts are notified again"
 
     def _losses(self, step: Step, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
-        table, limit = self._tables[step.name], self._rebuilds.limits[step.name]
+        table = self._tables[step.name]
+        limit = self._rebuilds.limits[step.name]
         for column in table.dropped:
             yield f"the values of column {column}"
         if table.replaced_because and (count := self._count_irreplaceable(step, limit)):
@@ -524,7 +531,8 @@ class _ChangePlanner:
         ends = [numbers(rows, "window_end") for rows in self._rows.scan(step.name)]
         if not ends:
             return 0
-        topic, first_end = self._rebuilds.event_topic(step), min(int(part.min()) for part in ends)
+        topic = self._rebuilds.event_topic(step)
+        first_end = min(int(part.min()) for part in ends)
         earliest = self._new_copies[topic].former_earliest_ms if topic in self._new_copies else None
         if earliest is None:
             earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(step, topic).archive, first_end - 1)

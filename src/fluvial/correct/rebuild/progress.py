@@ -70,13 +70,16 @@ class RebuildProgress:
 
     def skip(self) -> None:
         """Stop waiting for the operator of the last backlog."""
-        self._pending, self._stretches, self._late_events = self._pending[1:], None, None
+        self._pending = self._pending[1:]
+        self._stretches = None
+        self._late_events = None
         self._complete = set()
 
     def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
         if self._stretches is None:
             # Only now are the copies of the operators before it complete.
-            log, rebuilds = read_logs(self._settings, [topic])[topic], self._deployment.rebuilds[name].by_topic()
+            log = read_logs(self._settings, [topic])[topic]
+            rebuilds = self._deployment.rebuilds[name].by_topic()
             firsts = next((r.first_offsets for r in rebuilds if r.topic == topic), ()) or log.first_offsets
             self._stretches = {
                 p: at for p, at in enumerate(zip(firsts, log.end_offsets, strict=False)) if at[0] < at[1]

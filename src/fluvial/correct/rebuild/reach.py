@@ -69,7 +69,8 @@ class Reach:
 
 def horizon_of(pipeline: PlannedPipeline, cut: Cut, source: PlannedPipeline | None = None) -> Horizon:
     """Return the horizon of a pipeline. ``source`` is the pipeline whose rows it reads; then ``cut`` is about these rows."""
-    deleted_until, skipped_before = cut.deleted_until, cut.deleted_until - pipeline.lateness_ms
+    deleted_until = cut.deleted_until
+    skipped_before = cut.deleted_until - pipeline.lateness_ms
     if pipeline.named_aggregates.ordered():  # a window also depends on the key's last event before it
         deleted_until = cut.baselines_until + (source.window.length_ms if source else 0)
         skipped_before = cut.baselines_from
@@ -88,7 +89,8 @@ def cut_of_rows(horizon: Horizon) -> Cut:
 def cut_of_history(keys: I64, times: I64) -> Cut:
     """Return the cut of a partition from its remaining events in offset order: the ids of their record keys, and their times."""
     order = np.argsort(keys, kind="stable")
-    keys, times = keys[order], times[order]
+    keys = keys[order]
+    times = times[order]
     distinct, ranks = np.unique(times, return_inverse=True)
     shift = keys * len(distinct)
     disorder_ms = int((distinct[np.maximum.accumulate(ranks + shift) - shift] - times).max())
@@ -109,7 +111,8 @@ class ReachFinder:
 
     async def find_reach(self, archive: str, check_history: CheckHistory) -> Reach:
         """Return how far back the log reaches, and the ``archive`` (may be empty) where it leads into the log."""
-        log, topic = self._log, self._plan.topic
+        log = self._log
+        topic = self._plan.topic
         if not any(log.first_offsets):
             return Reach(log.first_offsets)
         archived = archived_ranges(archive, topic, log) if archive else {}
@@ -129,7 +132,8 @@ class ReachFinder:
         first_offsets = tuple(starts.get(partition, 0) for partition in range(len(log.first_offsets)))
         if not bounds:
             return Reach(first_offsets, None, archive)
-        certain, cut = _combine([limit for limit, _ in bounds]), _combine([estimate for _, estimate in bounds])
+        certain = _combine([limit for limit, _ in bounds])
+        cut = _combine([estimate for _, estimate in bounds])
         if cut != certain:
             newest = check_history(first_offsets, cut.deleted_until)
             cut = certain if newest is None else cut.until_at_least(min(newest, certain.deleted_until))
@@ -145,12 +149,15 @@ class ReachFinder:
 
     async def _examine(self, source: LogSource, partition: int, first: int, end: int) -> tuple[Cut, Cut]:
         """Return the certain cut before some records, and an earlier one if they are imported history."""
-        limits, record_keys = [now_ms()] if first == end else [], Interner()
+        limits = [now_ms()] if first == end else []
+        record_keys = Interner()
         checkpoint = self._checkpoints.get(partition)
         # In a rekeyed topic, the partition's time is behind its events.
         if checkpoint and checkpoint.next_offset >= first and not self._plan.upstream:
             limits += [time for time in [checkpoint.values.get(NEWEST_MS)] if time is not None]
-        keys, times, is_history = list[I64](), list[I64](), True
+        keys = list[I64]()
+        times = list[I64]()
+        is_history = True
         batches: Any = source.read({partition: (first, end)})
         async with aclosing(batches):
             async for batch in batches:
@@ -165,7 +172,8 @@ class ReachFinder:
                 if (records.timestamp[rows] - times[-1] < LIVE_MS).any() or sum(map(len, times)) > EXAMINED_EVENTS:
                     is_history = False
                     break
-        limit, has_events = min(limits, default=now_ms()), any(map(len, times))
+        limit = min(limits, default=now_ms())
+        has_events = any(map(len, times))
         certain = Cut(limit, limit, limit + DAY_MS if has_events else limit)
         if not is_history or not has_events:
             return certain, certain
@@ -179,7 +187,8 @@ def archived_ranges(archive: str, topic: str, log: Log) -> dict[int, tuple[int, 
     Raises:
         ArchiveError: the archive cannot be read.
     """
-    storage, ranges = storage_at(archive), {}
+    storage = storage_at(archive)
+    ranges = {}
     for partition in archived_partitions(storage, topic):
         parquet, footer = open_file(archived_files(storage, topic, partition)[-1], topic, partition)
         parquet.close()

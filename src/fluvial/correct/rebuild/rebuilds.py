@@ -64,7 +64,8 @@ class RebuildPlanner:
         # Archives are read one topic after the other, so a join would have to keep a whole side in memory.
         archive = "" if self._plans[topic].upstream or len(self.event_topics(step)) > 1 else self._archive
         if (topic, archive) not in self._reaches:
-            rows, readers = self._rows, self._plans[topic].pipelines
+            rows = self._rows
+            readers = self._plans[topic].pipelines
             check_history = partial(rows.newest_deleted, readers) if rows else lambda *_: None
             self._reaches[topic, archive] = asyncio.run(self._finder(topic).find_reach(archive, check_history))
         return self._reaches[topic, archive]
@@ -80,7 +81,8 @@ class RebuildPlanner:
 
     def earliest_event_ms(self, topic: str, archive: str, enough_ms: int) -> int:
         """Return the least time of a topic's events in log and archive, or any that is at most ``enough_ms``."""
-        decoder, event_time = Decoder(self._catalog.schema_of(topic), self._registry), self._plans[topic].event_time
+        decoder = Decoder(self._catalog.schema_of(topic), self._registry)
+        event_time = self._plans[topic].event_time
 
         async def read(source: TopicSource | ArchiveSource) -> int:
             async with source:
@@ -114,7 +116,8 @@ class RebuildPlanner:
         if nearest is not None and nearest.name in self.limits:
             limit = self._limit_behind(step, nearest, self.limits[nearest.name])
         else:
-            reach, ends = self.reach(step, step.input_topic), self._deployed.log(step.input_topic).end_offsets
+            reach = self.reach(step, step.input_topic)
+            ends = self._deployed.log(step.input_topic).end_offsets
             rebuild = replace(
                 rebuild,
                 topic=step.input_topic,
@@ -124,7 +127,8 @@ class RebuildPlanner:
             )
             limit = self._limit_of_log(step, nearest, reach.cut)
             if topic := step.right_topic:
-                reach, ends = self.reach(step, topic), self._deployed.log(topic).end_offsets
+                reach = self.reach(step, topic)
+                ends = self._deployed.log(topic).end_offsets
                 rebuild = replace(rebuild, right=RightInput(topic, reach.first_offsets, ends))
                 limit = widest(limit, self._limit_of_log(step, nearest, reach.cut))
         if rebuild.lost_log is not None:

@@ -25,7 +25,8 @@ def replays_to_repeat(
 
     ``generation`` is that of the rebuild; None if it has not begun.
     """
-    earlier, repeated = list[EarlierReplay](), list[EarlierReplay]()
+    earlier = list[EarlierReplay]()
+    repeated = list[EarlierReplay]()
     for record in sorted(records, key=lambda record: record.generation):
         # A promotion has read no partitions, and cannot be repeated.
         is_correction = record.into_result_topic and record.ends and record.status in (DONE, PARTIAL)

@@ -80,7 +80,10 @@ class StoredRows:
 
     def summarise(self, name: str, end_offsets: Sequence[int]) -> TableSummary | None:
         """Read a whole table; return None if it has no rows. ``end_offsets`` are those of the pipeline's source."""
-        generations, ends, open_starts, has_other_offsets = [], [], [], False
+        generations = []
+        ends = []
+        open_starts = []
+        has_other_offsets = False
         for rows in self.scan(name):
             generations.append(int(numbers(rows, "generation").max()))
             ends.append(int(numbers(rows, "window_end").max()))

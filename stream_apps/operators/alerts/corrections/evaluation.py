@@ -91,7 +91,8 @@ def compute_answers(history: AlertHistory, job: CorrectionJob) -> list[Answer]:
     """Return an answer for each key of a job. The tables must have all that was published before its basis. Blocking."""
     evaluations = [_evaluate_key(history, job, key) for key in job.keys]
     names = [series_key(list(key.fields)) for key in job.keys]
-    begin, end = min(e.begin for e in evaluations), max(key.closed_through for key in job.keys)
+    begin = min(e.begin for e in evaluations)
+    end = max(key.closed_through for key in job.keys)
     stored = history.alerts(job.rule, names, begin, end)
     return [
         _answer(job, key, evaluation, stored.get(name, np.zeros(0, ALERT_ROW)))
@@ -123,12 +124,15 @@ def _evaluate_key(history: AlertHistory, job: CorrectionJob, key: KeyToCorrect) 
         is_scored = rows.start >= begin + rule.days * DAY_MS
         _evaluate(rule, state, _select(rows, ~is_scored), job.generation)
         # After enough clear rows, every key is in the same state, whatever came before. These rows resolve a pretended alert.
-        state.alerts["open"], state.alerts["fired"], state.alerts["run"] = begin - 1, NO_TIME, 0
+        state.alerts["open"] = begin - 1
+        state.alerts["fired"] = NO_TIME
+        state.alerts["run"] = 0
         rows = _select(rows, is_scored)
         changes = _evaluate(rule, state, rows, job.generation)
         if len(changes) and (clear_start := int(rows.start[changes["offset"][0]])) < key.since:
             return _Evaluation(state, _newest(changes[1:]), clear_start + 1)
-        lookback, is_first_attempt = lookback * LOOKBACK, False
+        lookback = lookback * LOOKBACK
+        is_first_attempt = False
 
 
 def _evaluate(rule: Rule, state: RuleState, rows: StoredRows, generation: int) -> AlertRows:

@@ -62,7 +62,8 @@ class PendingCorrections:
     def request(self, slot: int, key_hash: int, since: int, offset: int) -> None:
         """Note that the rows of a key have changed from the window at ``since`` on."""
         key = self.keys.setdefault(slot, PendingKey(key_hash, since, offset, offset))
-        key.since, key.requested_at = min(key.since, since), offset
+        key.since = min(key.since, since)
+        key.requested_at = offset
         self._slots_by_hash[key_hash] = slot
 
     def record(self, rows: FinalRows, alerts: AlertRows) -> None:
@@ -88,16 +89,21 @@ class PendingCorrections:
         key = self.keys[slot]
         if not _load_state(state_of_key(self._rule, state, slot), answer.state):
             return np.zeros(0, ALERT_ROW)
-        rows, published = np.array(key.rows, _ROW), np.array(key.alerts, ALERT_ROW)
-        rows, published = rows[rows["offset"] >= answer.basis], published[published["offset"] >= answer.basis]
+        rows = np.array(key.rows, _ROW)
+        published = np.array(key.alerts, ALERT_ROW)
+        rows = rows[rows["offset"] >= answer.basis]
+        published = published[published["offset"] >= answer.basis]
         newer_rows = FinalRows(*(np.ascontiguousarray(rows[name]) for name in FinalRows._fields))
         expected = evaluate_rows(self._rule, state, newer_rows, self._generation)
         changes = differences([*answer.expected, *expected], [*answer.stored, *published], self._generation)
-        changes["slot"], changes["offset"] = slot, offset
+        changes["slot"] = slot
+        changes["offset"] = offset
         if answer.is_complete and key.requested_at < answer.basis:
             del self.keys[slot], self._slots_by_hash[answer.key]
         else:
-            key.recorded_from, key.rows, key.alerts = offset, [], []
+            key.recorded_from = offset
+            key.rows = []
+            key.alerts = []
         return changes
 
     def state(self) -> dict[str, NDArray[Any]]:
@@ -113,7 +119,8 @@ class PendingCorrections:
 
     def restore(self, state: Mapping[str, NDArray[Any]]) -> None:
         """Restore a state that `state` returned."""
-        self.keys, self._slots_by_hash = {}, {}
+        self.keys = {}
+        self._slots_by_hash = {}
         if "pending_keys" not in state:
             return
         self.keys = {slot: PendingKey(*values) for slot, *values in state["pending_keys"].tolist()}
@@ -134,7 +141,8 @@ def differences(expected: Iterable[np.void], published: Iterable[np.void], gener
     current = {int(alert["start"]): alert for alert in published}
     changes = []
     for start in sorted(targets.keys() | current.keys(), key=lambda start: (start in targets, start)):
-        target, existing = targets.get(start), current.get(start)
+        target = targets.get(start)
+        existing = current.get(start)
         if existing is None or existing["is_withdrawn"]:
             if target is None:
                 continue
@@ -162,7 +170,8 @@ def _load_state(key_state: RuleState, data: bytes) -> bool:
         part[:] = np.frombuffer(data[position : position + part.nbytes], part.dtype)
         position += part.nbytes
     # The offset and the place of the last change only have a meaning in the evaluation that has set them.
-    key_state.alerts["fired"], key_state.alerts["change"] = NO_TIME, 0
+    key_state.alerts["fired"] = NO_TIME
+    key_state.alerts["change"] = 0
     return True
 
 

@@ -107,18 +107,23 @@ class BaselineHistory:
         if not self._new_count:
             return
         baselines = _resolve(np.concatenate(self._parts))
-        keys, times, step_ms = baselines["key"], baselines["time"], self._window.step_ms
+        keys = baselines["key"]
+        times = baselines["time"]
+        step_ms = self._window.step_ms
         ages = times[np.searchsorted(keys, keys, side="right") - 1] - times
         periods = step_ms << np.log2(np.maximum(ages // step_ms, 1)).astype(np.int64)
         is_needed = ages == 0
         is_needed[0] = True
         is_needed[1:] |= (keys[1:] != keys[:-1]) | (times[1:] // periods[1:] != times[:-1] // periods[1:])
         is_needed[:-1] |= is_needed[1:] & _precedes_pause(baselines)[:-1]
-        self._parts, self._new_count = [baselines[is_needed]], 0
+        self._parts = [baselines[is_needed]]
+        self._new_count = 0
 
     def _at(self, keys: I64, times: I64, kind: _Kind) -> Table:
         baselines = self._new(len(keys))
-        baselines["key"], baselines["time"], baselines["kind"] = keys, times, kind
+        baselines["key"] = keys
+        baselines["time"] = times
+        baselines["kind"] = kind
         return baselines
 
     def _new(self, count: int) -> Table:
@@ -136,7 +141,8 @@ def choose_starts(baselines: Table, keys: I64, times: I64, *, usable_from: int, 
     is_known = (baselines["kind"] != _Kind.UNKNOWN) & (baselines["time"] >= usable_from) & (has_all_events | ~is_blank)
     usable = np.flatnonzero(is_known | (baselines["time"] == -ENDLESS))
     chosen = KeyTimes(baselines["key"][usable], baselines["time"][usable], usable).greatest_through(keys, times)
-    starts, following = baselines[chosen], baselines["time"][np.minimum(chosen + 1, len(baselines) - 1)]
+    starts = baselines[chosen]
+    following = baselines["time"][np.minimum(chosen + 1, len(baselines) - 1)]
     is_in_pause = is_known[chosen] & _precedes_pause(baselines)[chosen] & (times <= following)
     starts["time"][is_in_pause] = times[is_in_pause]
     return starts
@@ -155,7 +161,8 @@ def continue_from(starts: Table, baselines: Table, aggregation: Aggregation, has
     """
     starts = starts[np.unique(starts["key"], return_index=True)[1]]
     # Keys without events get ids of their own.
-    start_ids, start_of_id = len(hashes) + np.arange(len(starts)), find(starts["key"], hashes)
+    start_ids = len(hashes) + np.arange(len(starts))
+    start_of_id = find(starts["key"], hashes)
     start_ids[start_of_id[start_of_id >= 0]] = np.flatnonzero(start_of_id >= 0)
     for accumulator, words in _by_accumulator(aggregation, starts):
         accumulator.reserve(len(hashes) + len(starts))
@@ -163,15 +170,20 @@ def continue_from(starts: Table, baselines: Table, aggregation: Aggregation, has
     start = find(starts["key"], baselines["key"])
     later = np.flatnonzero((start >= 0) & (baselines["time"] >= np.maximum(starts["time"][start], 2 - ENDLESS)))
     later = later[np.argsort(start_ids[start[later]], kind="stable")]
-    stored, corrected, ids = baselines[later], baselines[later], start_ids[start[later]]
-    times, is_equal = stored["time"].copy(), stored["kind"] != _Kind.UNKNOWN
+    stored = baselines[later]
+    corrected = baselines[later]
+    ids = start_ids[start[later]]
+    times = stored["time"].copy()
+    is_equal = stored["kind"] != _Kind.UNKNOWN
     all_readings = aggregation.windows.open_readings()
     for (accumulator, words), readings in zip(_by_accumulator(aggregation, corrected), all_readings, strict=True):
-        before, after = as_records(words, accumulator.blank.dtype), accumulator.states_at(ids, times, readings)
+        before = as_records(words, accumulator.blank.dtype)
+        after = accumulator.states_at(ids, times, readings)
         # What belongs to a single window differs for ever, but has no effect on later ones.
         is_equal &= (as_words(accumulator.opened(before, times)) == as_words(accumulator.opened(after, times))).all(1)
         words[:] = as_words(after)
-    corrected["kind"], corrected[is_equal] = _Kind.CORRECTED, stored[is_equal]
+    corrected["kind"] = _Kind.CORRECTED
+    corrected[is_equal] = stored[is_equal]
     return corrected
 
 
@@ -210,7 +222,8 @@ def _states(baselines: Table) -> I64:
 
 def _by_accumulator(aggregation: Aggregation, baselines: Table) -> Iterator[tuple[OrderedAccumulator, I64]]:
     """Yield each ordered accumulator, and a view of its words in some baselines."""
-    words, first = _states(baselines), 0
+    words = _states(baselines)
+    first = 0
     for accumulator in aggregation.windows.accumulators.ordered:
         end = first + as_words(accumulator.blank).shape[1]
         yield accumulator, words[:, first:end]

@@ -61,10 +61,13 @@ class FormerPositions:
     def note(self, changes: Iterable[LookupChange], newest_ms: int) -> Table:
         """Return the pending entries for changes. No event so far is after ``newest_ms``, so later versions need none."""
         backdated = np.array([change for change in changes if change.valid_from <= newest_ms], np.int64).reshape(-1, 4)
-        former, entries = np.zeros(len(backdated), FORMER), blank_entries(len(backdated))
+        former = np.zeros(len(backdated), FORMER)
+        entries = blank_entries(len(backdated))
         former["offset"], former["lookup"], former["position"], valid_from = backdated.T
-        entries["key"], entries["first"] = former["offset"], np.maximum(valid_from, -ENDLESS)
-        entries["kind"], entries["events"] = EntryKind.LOOKUP_MARK, 1
+        entries["key"] = former["offset"]
+        entries["first"] = np.maximum(valid_from, -ENDLESS)
+        entries["kind"] = EntryKind.LOOKUP_MARK
+        entries["events"] = 1
         former["last"] = entries["last"] = newest_ms
         self._former = np.concatenate([self._former, former])
         return entries

@@ -19,8 +19,10 @@ def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
     closed_before = aggregated.closed_before
     if closed_before is None:
         return np.zeros(0, np.int64)
-    aggregation, inputs = aggregated.aggregation, aggregated.inputs
-    pipeline, window = aggregation.pipeline, aggregation.pipeline.window
+    aggregation = aggregated.aggregation
+    inputs = aggregated.inputs
+    pipeline = aggregation.pipeline
+    window = aggregation.pipeline.window
     # No clock of a key is ahead of this one, so events that come in order need nothing more than this comparison.
     greatest_time = np.maximum(np.maximum.accumulate(inputs.time), partition_time)
     is_behind = (inputs.kind == EVENT) & (
@@ -30,7 +32,9 @@ def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
     events = np.flatnonzero(is_behind)
     if not len(events):
         return events
-    key, time, offset = inputs.key[events], inputs.time[events], inputs.offset[events]
+    key = inputs.key[events]
+    time = inputs.time[events]
+    offset = inputs.offset[events]
     final = np.flatnonzero(values_of(aggregated.columns, "final"))
     row_key = aggregated.keys[final]
     start, end, closed_at = (
@@ -46,7 +50,8 @@ def partly_late(aggregated: Aggregated, partition_time: int) -> I64:
         )
         return events[time <= np.maximum(closed_before[events], ends.greatest_through(key, offset))]
     # If the first window of an event is closed by now, it has the event only if its row came afterwards.
-    first_start, codes = window.first_start(time), combine(combine(row_key, row_key), start)
+    first_start = window.first_start(time)
+    codes = combine(combine(row_key, row_key), start)
     order = np.argsort(codes)
     row = find(codes[order], combine(combine(key, key), first_start))
     is_in_row = np.append(closed_at[order], -1)[row] > offset

@@ -51,7 +51,8 @@ _MERGED_BY = {
 def blank_entries(count: int) -> Table:
     """Return entries that are due, without key and times."""
     entries = np.zeros(count, PENDING)
-    entries["is_due"], entries["wake_at"] = 1, ENDLESS
+    entries["is_due"] = 1
+    entries["wake_at"] = ENDLESS
     entries["reach"] = -ENDLESS
     return entries
 
@@ -67,7 +68,10 @@ def load_entries(arrays: Mapping[str, NDArray[Any]], name: str) -> Table:
 def new_entries(keys: I64, times: I64) -> Table:
     """Return an entry for each event."""
     entries = blank_entries(len(keys))
-    entries["key"], entries["first"], entries["last"], entries["events"] = keys, times, times, 1
+    entries["key"] = keys
+    entries["first"] = times
+    entries["last"] = times
+    entries["events"] = 1
     return entries
 
 

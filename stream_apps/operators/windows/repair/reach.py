@@ -103,8 +103,10 @@ def find_reach(
     baseline_times: BaselineTimes | None,
 ) -> EntryReach:
     """Return the reach of entries, from the rows and events that a recomputation has found around them."""
-    window, keys = pipeline.window, entries["key"]
-    first, last = entries["first"], np.maximum(entries["last"], entries["reach"])
+    window = pipeline.window
+    keys = entries["key"]
+    first = entries["first"]
+    last = np.maximum(entries["last"], entries["reach"])
     gap_ms = window.merge_gap_ms if window.is_merging else 0
     # An event at the very end of a session still inclusive_end it.
     inclusive_end = int(window.is_merging)
@@ -120,7 +122,8 @@ def find_reach(
         needed_first = np.minimum(starts, first) - gap_ms
     else:
         needed_first = window.first_start(first)
-    known_last, own_first = last, needed_first
+    known_last = last
+    own_first = needed_first
     if readings := events.readings():
         preceding = np.min([some.greatest_through(keys, needed_first - 1) for some in readings], axis=0)
         needed_first = np.where(preceding > -ENDLESS, window.first_start(preceding), -ENDLESS)

@@ -75,12 +75,14 @@ class WindowRecomputation:
         Only the events show how far a session or the neighbouring readings extend. With a gap of 5 minutes, the margin around
         an entry is 5 minutes at first, then 40, then 320, until it has the whole session.
         """
-        job, window = self._job, self._pipeline.window
+        job = self._job
+        window = self._pipeline.window
         unread = yield from self._find_repairable()
         # Ordered aggregates need the readings around a window, unless a baseline has those before it.
         needs_neighbours = job.baselines is None and self._pipeline.named_aggregates.ordered()
         margin = window.length_ms if needs_neighbours or window.is_merging else 0
-        before, after = np.full(len(unread), margin), np.full(len(unread), margin if job.baselines is None else ENDLESS)
+        before = np.full(len(unread), margin)
+        after = np.full(len(unread), margin if job.baselines is None else ENDLESS)
         while len(unread):
             entries = job.entries[unread]
             newest = np.maximum(np.maximum(entries["first"], entries["last"]), entries["reach"])
@@ -122,10 +124,12 @@ class WindowRecomputation:
 
     def _choose_starts(self, unread: I64, firsts: I64) -> Requests[Table | None]:
         """Return a baseline for each entry, at or before its time in ``firsts``; None if the pipeline needs none."""
-        job, horizon = self._job, self._rebuild.horizon if self._rebuild else None
+        job = self._job
+        horizon = self._rebuild.horizon if self._rebuild else None
         if job.baselines is None:
             return None
-        keys, is_whole = job.entries["key"][unread], not len(job.index.blanks) and job.index.unread_from == ENDLESS
+        keys = job.entries["key"][unread]
+        is_whole = not len(job.index.blanks) and job.index.unread_from == ENDLESS
         usable_from = horizon.complete_from if horizon else -ENDLESS
         starts = choose_starts(
             job.baselines, keys, firsts, usable_from=usable_from, has_all_events=is_whole and not horizon
@@ -149,7 +153,8 @@ class WindowRecomputation:
         This precedes reading: a device whose clock stands still has events of one window all over the log, which every job
         would read only to find that the oldest are deleted.
         """
-        entries, window = self._job.entries, self._pipeline.window
+        entries = self._job.entries
+        window = self._pipeline.window
         firsts = window.first_start(entries["first"])
         lasts = window.last_end(np.maximum(entries["first"], entries["last"])) - 1
         yield from self._reader.fill_blanks(int(firsts.min()))
@@ -178,8 +183,10 @@ class WindowRecomputation:
         self, unread: I64, is_read: Mask, reach: EntryReach, windows: "_Windows", rows: Rows, row_keys: I64
     ) -> None:
         """Add the corrections of the entries whose events have all been read."""
-        job, window = self._job, self._pipeline.window
-        entries, closed = job.entries[unread], job.closed_through[unread]
+        job = self._job
+        window = self._pipeline.window
+        entries = job.entries[unread]
+        closed = job.closed_through[unread]
         is_lost = self._reader.lacks_events(
             reach.needed_first, reach.needed_last, job.first_offsets[unread], self._complete_after(entries)
         )
@@ -209,15 +216,19 @@ class WindowRecomputation:
 
         With hourly windows closed through 11:00, an entry of 10:20 that reaches 11:10 now begins at 11:00, and wakes at 12:00.
         """
-        window, waiting = self._pipeline.window, entries.copy()
-        waiting["events"], waiting["reach"] = 0, reach.known_last
+        window = self._pipeline.window
+        waiting = entries.copy()
+        waiting["events"] = 0
+        waiting["reach"] = reach.known_last
         undone = np.maximum(entries["first"], closed)
         if window.is_merging:
-            waiting["first"], wake_at = np.where(reach.own_end <= closed, undone + 1, entries["first"]), reach.known_end
+            waiting["first"] = np.where(reach.own_end <= closed, undone + 1, entries["first"])
+            wake_at = reach.known_end
             # Through the last event of the corrected session, so that the live rows of all its parts are left out.
             waiting["reach"] = reach.known_end - window.merge_gap_ms
         else:
-            waiting["first"], wake_at = undone, window.end_of(window.first_start(undone))
+            waiting["first"] = undone
+            wake_at = window.end_of(window.first_start(undone))
         waiting["wake_at"] = np.where(reach.known_end > closed, wake_at, ENDLESS)
         return waiting
 
@@ -332,7 +343,9 @@ class _Windows:
         self, entries: Table, affected: KeyRanges, rows: Rows, row_keys: I64, chosen: I64
     ) -> dict[str, Column]:
         """Return the primary keys of rows that may be in the table, but no longer follow from the events."""
-        pipeline, window, hashes = self._pipeline, self._pipeline.window, self.hashes()
+        pipeline = self._pipeline
+        window = self._pipeline.window
+        hashes = self.hashes()
         if self._starts is not None:
             sessions = KeyRanges(row_keys[chosen], rows["start"][chosen], rows["end"][chosen])
             may_start = entries[entries["may_start"] == 1]

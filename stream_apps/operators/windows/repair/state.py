@@ -87,7 +87,9 @@ class WindowRepairs(RepairQueue):
 
     def note_forgotten_keys(self) -> None:
         """Note that the keys have new ids. From now on, any key may have had events before the live windows met it."""
-        self._births, self._key_count, self._hashes = [], 0, np.zeros(0, np.int64)
+        self._births = []
+        self._key_count = 0
+        self._hashes = np.zeros(0, np.int64)
         self._index.unread_from = 0
 
     def note_missed(self, aggregated: Aggregated, partition_time: int) -> None:
@@ -133,13 +135,12 @@ class WindowRepairs(RepairQueue):
         return np.concatenate([due["key"], self._taken["key"]])
 
     def _corrected_rows(self, batch: StageBatch) -> Table:
-        rows, events = np.flatnonzero(is_correction(batch, self._aggregation.generation)), batch.events
+        rows = np.flatnonzero(is_correction(batch, self._aggregation.generation))
+        events = batch.events
         times = events.longs(self._pipeline.event_time).values[rows]
         entries = pending.new_entries(row_groups(events.longs(UPSTREAM_ROW).values[rows], self._pipeline), times)
-        entries["kind"], entries["events"] = (
-            EntryKind.UPSTREAM_ROWS,
-            events.longs("upstream_index").values[rows] != RETRACTION,
-        )
+        entries["kind"] = EntryKind.UPSTREAM_ROWS
+        entries["events"] = events.longs("upstream_index").values[rows] != RETRACTION
         return entries
 
     def _add(self, entries: Table) -> None:
@@ -250,8 +251,10 @@ class WindowRepairs(RepairQueue):
 
     def _key_ids(self, keys: I64) -> I64:
         """Return the ids of keys; for one that the live windows do not know, the next id."""
-        hashes, distinct = self._key_hashes(), np.unique(keys)
-        ids, positions = np.full(len(distinct), len(hashes), np.int64), find(distinct, hashes)
+        hashes = self._key_hashes()
+        distinct = np.unique(keys)
+        ids = np.full(len(distinct), len(hashes), np.int64)
+        positions = find(distinct, hashes)
         ids[positions[positions >= 0]] = np.flatnonzero(positions >= 0)
         return ids[find(distinct, keys)]
 
@@ -277,7 +280,8 @@ class WindowRepairs(RepairQueue):
 
     def restore(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         """Restore a state that `state` returned, after the windows. Without arrays, the log so far has no index."""
-        self._key_count, self._hashes = self._aggregation.key_count, np.zeros(0, np.int64)
+        self._key_count = self._aggregation.key_count
+        self._hashes = np.zeros(0, np.int64)
         if self._baselines is not None:
             self._baselines.restore(arrays, self._key_hashes())
         if not arrays:
@@ -306,8 +310,10 @@ def _outdated_from(keys: I64, entries: Table) -> I64:
 
 
 def _missed_events(aggregated: Aggregated, partition_time: int) -> Table:
-    late, partly = aggregated.late.record, partly_late(aggregated, partition_time)
-    events, inputs = np.concatenate([late, partly]), aggregated.inputs
+    late = aggregated.late.record
+    partly = partly_late(aggregated, partition_time)
+    events = np.concatenate([late, partly])
+    inputs = aggregated.inputs
     keys = hash_keys(aggregated.aggregation.key_columns(inputs.key[events]))
     entries = pending.new_entries(keys, inputs.time[events])
     entries["may_start"][len(late) :] = starts_session(aggregated, partly)
