@@ -47,6 +47,7 @@ _TIMES: dict[str, tuple[TimeKind, int]] = {
 _ISO_TIMESTAMP = "io.debezium.time.IsoTimestamp"
 _ISO_TEXTS = (_ISO_TIMESTAMP, "io.debezium.time.IsoDate", "io.debezium.time.IsoTime")
 NAMES = (*_TIMES, *_ISO_TEXTS, DECIMAL, VARIABLE_DECIMAL)
+_QUOTED_INTEGER = re.compile(r"-?[0-9]{1,19}(\.0+)?")
 _DECLARED_DECIMAL = re.compile(re.escape(DECIMAL) + r"\((-?[0-9]{1,4})\)")
 
 
@@ -108,8 +109,8 @@ class LogicalType:
             kind, unit_ns = _TIMES[self.name]
             if isinstance(value, datetime) and kind == "wall clock":
                 return value.replace(tzinfo=None)
-            is_integer = isinstance(value, int) and not isinstance(value, bool)
-            return EncodedTime(value, kind, unit_ns) if is_integer else value
+            number = _as_integer(value)
+            return value if number is None else EncodedTime(number, kind, unit_ns)
         if self.name == DECIMAL and isinstance(value, str | bytes):
             return decode_decimal(value, self.scale)
         if self.name == VARIABLE_DECIMAL and isinstance(value, dict):
@@ -176,6 +177,16 @@ def _decode_at(value: Any, steps: Steps, logical_type: LogicalType) -> Any:
     if step.isdecimal():
         return [_decode_at(item, steps[1:], logical_type) if i == int(step) else item for i, item in enumerate(value)]
     return [_decode_at(item, steps, logical_type) if isinstance(item, dict) else item for item in value]
+
+
+def _as_integer(value: Any) -> int | None:
+    """Return a whole number, also from "7" and 7.0: programs that pass JSON on write 64-bit integers like that."""
+    if isinstance(value, str):
+        return int(Decimal(value)) if _QUOTED_INTEGER.fullmatch(value) else None
+    if isinstance(value, float):
+        # By its shortest text: the binary value of a time in nanoseconds may be in the previous millisecond.
+        return int(Decimal(str(value))) if value.is_integer() else None
+    return value if isinstance(value, int) and not isinstance(value, bool) else None
 
 
 def _parse_wall_clock(text: str) -> EncodedTime | str:

@@ -116,6 +116,12 @@ def test_a_value_has_the_meaning_of_its_type(
     assert read(write(name, value), field_type, time_zone="Asia/Shanghai") == expected
 
 
+@pytest.mark.parametrize("spell", [str, float])
+def test_a_time_keeps_its_type_in_quotes_and_with_a_point(spell: Callable[[int], Any]) -> None:
+    written = write_envelope(DEBEZIUM + "NanoTimestamp", spell((NOON_MS + 1) * 10**6))
+    assert read(written, TIME, time_zone="Asia/Shanghai") == SHANGHAI_NOON_MS + 1
+
+
 def test_options_for_other_times_do_not_disturb_typed_ones() -> None:
     written = write_avro(DEBEZIUM + "Timestamp", NOON_MS)
     assert read(written, TIME, time_zone="Asia/Shanghai", time_format="%d.%m.%Y", time_unit="s") == SHANGHAI_NOON_MS
