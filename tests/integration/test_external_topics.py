@@ -128,7 +128,8 @@ def test_revenue_per_country_and_local_day_equals_sql(cluster_settings: Settings
         assert source.ends() == ends
 
         # The copy has transaction markers.
-        commands.run("audit", "revenue", "--recompute")
+        [copy] = json.loads(commands.run("audit", "revenue", "--recompute", "--format", "json").out)["copies"]
+        assert (copy["outcome"]["equal"], copy["dead_lettered"], copy["redriven"]) == (len(lines) - 1, 1, 1)
         commands.run("replay", "revenue", "--from", "2011-03-01", "--to", "2011-05-02", "--dry-run")
         commands.run("archive", "lines", "--decoded", "--to", "archive")
         assert sql.query(f"SELECT count(*) AS n FROM '{tmp_path}/archive/**/*.parquet'") == [{"n": len(lines)}]

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from fluvial.cli.console import columns, progress
+from fluvial.cli.copy_audit_view import format_copies
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
 from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
@@ -91,8 +92,9 @@ def audit(
     """Verify that counts, log and tables agree.
 
     The ledger in the workers' newest checkpoints is compared with the log and with the topics of late events and dead
-    letters. With --recompute, an independent implementation recomputes the rows from the log and compares them with
-    Cassandra, including write timestamps. Exit codes: 0 correct, 1 problems found, 2 could not be verified.
+    letters, and the copy of each external topic with its source. With --recompute, an independent implementation
+    recomputes the rows from the log and compares them with Cassandra, including write timestamps. Exit codes:
+    0 correct, 1 problems found, 2 could not be verified.
 
     Example: fluvial audit sensor_minute --recompute --sample 100
     """
@@ -160,11 +162,13 @@ def _audit_as_text(audit: "Audit", *, by_partition: bool) -> str:
     parts += [f"{split.problem}.\n  Cause: {split.cause}.\n  Remedy: {split.remedy}." for split in audit.split_topics]
     if notes := list(_notes(audit)):
         parts.append("\n".join(notes))
+    if audit.copies:
+        parts.append(format_copies(audit.copies))
     return "\n\n".join([*parts, _verdict(audit)])
 
 
 def _audit_as_json(audit: "Audit") -> str:
-    """Format everything as one JSON document with ``ok``, ``books``, ``tables`` and ``split_keys``."""
+    """Format everything as one JSON document with ``ok``, ``books``, ``tables``, ``split_keys`` and ``copies``."""
     ledgers = [
         asdict(line)
         | {"ok": not line.problems, "waiting": line.waiting, "gaps": line.log.gaps}
@@ -197,7 +201,9 @@ def _audit_as_json(audit: "Audit") -> str:
         }
         for split in audit.split_topics
     ]
-    return json.dumps({"ok": audit.ok, "books": ledgers, "tables": tables, "split_keys": split_keys}, default=str)
+    copies = [asdict(copy) | {"ok": not copy.problems} for copy in audit.copies]
+    document = {"ok": audit.ok, "books": ledgers, "tables": tables, "split_keys": split_keys, "copies": copies}
+    return json.dumps(document, default=str)
 
 
 def _ledger_table(audit: "Audit", by_partition: bool) -> str:
@@ -308,12 +314,16 @@ def _verdict(audit: "Audit") -> str:
         compared = f"; {cells:,} cells compared, all equal" if audit.tables else ""
         if unchecked := sum(map(_count_unchecked, audit.tables)):
             compared += f"; {unchecked:,} rows not compared"
+        if skipped := [copy.topic for copy in audit.copies if copy.skip_reason]:
+            compared += f"; copies not compared: {', '.join(skipped)}"
         return f"No problems found: {read:,} records in the log, each with one outcome{compared}."
     ledgers = sum(len(line.problems) for line in audit.lines) + sum(map(len, audit.recomputed.values()))
     rows = sum(t.problems for t in audit.tables)
     counts = [f"{ledgers} in the ledger"]
     if audit.tables:
         counts.append(f"{rows} in the tables")
+    if audit.copies:
+        counts.append(f"{sum(copy.problems for copy in audit.copies)} in the copies")
     if audit.split_topics:
         counts.append(f"split keys in {', '.join(split.topic for split in audit.split_topics)}")
     return f"Problems found: {', '.join(counts)}."

@@ -220,7 +220,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             ),
             (CqlGrant("SELECT"), CqlGrant("MODIFY")),
         ),
-        ServiceRights("audit", observed, (CqlGrant("SELECT"),)),
+        ServiceRights("audit", (*observed, _topics(sources, "Read", "DescribeConfigs")), (CqlGrant("SELECT"),)),
         ServiceRights("status", observed, (CqlGrant("SELECT"),)),
     )
 

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass, field, replace
 from datetime import date
 from functools import cached_property, partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cassandra import ConsistencyLevel, InvalidRequest
 from cassandra.query import SimpleStatement
@@ -23,7 +23,7 @@ from fluvial.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.plans import TopicPlan, plan_topics
+from fluvial.plan.plans import TopicPlan, event_topics_of, plan_topics
 from fluvial.settings import CassandraSettings, Settings
 from fluvial.stream_apps.placement import key_fields
 from fluvial.transport.admin import partition_counts
@@ -53,6 +53,9 @@ from fluvial.verify.oracle.comparison import (
 from fluvial.verify.oracle.from_kafka import parse
 from fluvial.verify.oracle.recompute import WindowStarts
 from fluvial.verify.oracle.split_windows import CombiningReplay, WindowPart
+
+if TYPE_CHECKING:
+    from fluvial.verify.audit.copies import AuditedCopy
 
 DAY_MS = 86_400_000
 MONTH_MS = 31 * DAY_MS
@@ -314,12 +317,14 @@ class Audit:
     tables: tuple[AuditedRows, ...] = ()
     recomputed: Mapping[tuple[str, int], tuple[str, ...]] = field(default_factory=dict)
     split_topics: tuple[SplitTopic, ...] = ()
+    copies: "tuple[AuditedCopy, ...]" = ()
 
     @property
     def ok(self) -> bool:
         """Whether no problems were found."""
         ledgers = any(line.problems for line in self.lines) or any(self.recomputed.values())
-        return not ledgers and not self.split_topics and not any(t.problems for t in self.tables)
+        differs = any(table.problems for table in self.tables) or any(copy.problems for copy in self.copies)
+        return not ledgers and not self.split_topics and not differs
 
 
 class Auditor:
@@ -354,11 +359,24 @@ class Auditor:
         return read_deployment(self._settings)
 
     def audit(self, rows: RowAuditOptions | None) -> Audit:
-        """Compare the ledger with the log and, if ``rows`` is given, the tables with recomputed rows.
+        """Compare the ledger with the log, copies with their sources and, if ``rows`` is given, the tables with recomputed rows.
 
         Raises:
             FluvialError: a server does not answer, or there is no checkpoint yet.
         """
+        return replace(self._audit_pipelines(rows), copies=self._audit_copies())
+
+    def _audit_copies(self) -> "tuple[AuditedCopy, ...]":
+        names = {name for pipeline in self._pipelines for name in event_topics_of(pipeline, self._catalog.pipelines)}
+        topics = [topic for topic in self._catalog.external_topics() if topic.name in names]
+        # A copy has other partitions than its source, so one of several divided audits compares all of it.
+        if not topics or 0 not in self._partitions:
+            return ()
+        from fluvial.verify.audit.copies import audit_copies  # slow to import
+
+        return tuple(audit_copies(self._settings, self._catalog, topics, self._report))
+
+    def _audit_pipelines(self, rows: RowAuditOptions | None) -> Audit:
         if rows is None:
             ledger, positions = self._ledger(), self._sources()
             accounts = self._check_accounts(ledger, positions, self._count_records(ledger, positions))
@@ -394,7 +412,7 @@ class Auditor:
                 hint=f"omit --recompute; `fluvial replay {joining[0]} --dry-run` compares its rows with the log",
             )
         recomputed, counted = (
-            Auditor(self._settings, self._catalog, names, self._report, self._partitions).audit(options)
+            Auditor(self._settings, self._catalog, names, self._report, self._partitions)._audit_pipelines(options)
             for names, options in ((others, rows), (joining, None))
         )
         note = "the rows of {} were not recomputed, because it joins a lookup"
