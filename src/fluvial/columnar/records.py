@@ -193,6 +193,11 @@ def before_offset(records: RecordColumns, end: int) -> RecordColumns:
     )
 
 
+def take_columns(columns: Mapping[str, Column], rows: I64) -> dict[str, Column]:
+    """Return the given rows of all columns; see `take`."""
+    return {name: take(column, rows) for name, column in columns.items()}
+
+
 def take(column: Column, rows: I64) -> Column:
     """Return the given rows of a column, in that order (strings share the buffer)."""
     if isinstance(column, Spans):
