@@ -23,10 +23,10 @@ from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, St
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output
-from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
+from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.transport.admin import partition_counts
-from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.deployment import Rebuild
 from fluvial.transport.erased import read_erased
 from fluvial.transport.publisher import Publisher
@@ -51,14 +51,20 @@ class Seeding:
         self._deployed = deployed
         self._rebuild = next(iter(rebuilds.values()))
         self._plan = _plan_of(catalog.plans(settings.worker.pipelines)[topic], rebuilds)
-        self._decoder = Decoder(catalog.schema_of(topic), registry)
         rekeyed = set(self._plan.rekeyed_topics)
         checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         self._partitions = partition_counts(settings.kafka, {topic, checkpoints, *rekeyed})
         self._writers = topic_encoders({topic: self._plan}, rekeyed, catalog, registry)
         self._store = CheckpointStore(settings.kafka, checkpoints, self._partitions[checkpoints])
-        self._erased = read_erased(settings.kafka, [topic])
-        self._lookups = load_started_lookups(settings, registry, self._plan.pipelines, deployed.deployment)
+        self._factory = StageFactory(
+            settings.worker,
+            {topic: self._plan},
+            {topic: Decoder(catalog.schema_of(topic), registry)},
+            self._partitions,
+            deployed.deployment,
+            erased_for_rebuilds=read_erased(settings.kafka, [topic]),
+            lookups=load_started_lookups(settings, registry, self._plan.pipelines, deployed.deployment),
+        )
 
     async def run(self, report: ReportProgress) -> None:
         """Publish the output of the archived records, and store the seeds. An interrupted run continues from its seeds.
@@ -75,7 +81,8 @@ class Seeding:
         # Gapless: a tick must not overtake records that failed before it.
         async with Publisher(self._settings.kafka, gapless=True) as publisher:
             async for batch in ArchiveSource(self._rebuild.archive, self._plan.topic).read(stretches):
-                stage, log_end = stages[batch.partition], self._rebuild.end_offsets[batch.partition]
+                stage = stages[batch.partition]
+                log_end = self._rebuild.end_offsets[batch.partition]
                 await self._publish(publisher, stage, await asyncio.to_thread(stage.process, batch.columns(), log_end))
                 meter.add(batch.next_offset - batch.first_offset)
                 if time.monotonic() >= due:
@@ -87,7 +94,8 @@ class Seeding:
     def _ends(self) -> dict[int, int]:
         """Return where the workers take over: not ahead of their other pipelines, which would then miss dead letters."""
         topic = self._plan.topic
-        log, checkpoints = self._deployed.log(topic), self._deployed.checkpoints_of(topic)
+        log = self._deployed.log(topic)
+        checkpoints = self._deployed.checkpoints_of(topic)
         ends = {}
         for partition, (_, end) in archived_ranges(self._rebuild.archive, topic, log).items():
             others = checkpoints[partition].next_offset if partition in checkpoints else 0
@@ -96,19 +104,9 @@ class Seeding:
         return ends
 
     def _restore(self, partitions: list[int]) -> dict[int, PartitionStage]:
-        worker = self._settings.worker
-        stages, seeds = {}, self._store.load(map(self._place, partitions))
-        for partition in partitions:
-            stages[partition] = stage = PartitionStage(
-                self._plan,
-                partition,
-                self._decoder,
-                limit=DeadLetterLimit(ratio=worker.dead_letter_ratio, run=worker.dead_letter_run),
-                max_ahead_ms=int(worker.max_ahead_seconds * 1000),
-                generation=worker.generation,
-                rebuilds=StageRebuilds(self._plan, partition, self._deployed.deployment, self._erased),
-                lookups=self._lookups,
-            )
+        stages = {partition: self._factory.new_stage(self._plan.topic, partition) for partition in partitions}
+        seeds = self._store.load(map(self._place, partitions))
+        for partition, stage in stages.items():
             if (seed := seeds.get(self._place(partition))) is not None:
                 stage.restore(seed)
         return stages
