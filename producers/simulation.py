@@ -19,7 +19,18 @@ from numpy.typing import NDArray
 from fluvial.avro.encoder import Encoder
 from fluvial.columnar.arrow_columns import spans_from_arrow
 from fluvial.columnar.columns import concat_spans, spans_from_strings
-from fluvial.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Spans, StringLists, take
+from fluvial.columnar.records import (
+    F64,
+    I64,
+    U8,
+    Column,
+    DoubleLists,
+    Doubles,
+    Longs,
+    Spans,
+    StringLists,
+    take_columns,
+)
 from fluvial.errors import FluvialError
 from fluvial.transport.publisher import Delivery, Publisher
 
@@ -509,7 +520,7 @@ class ArrivalPublisher:
 def first_rows(a: Arrivals, start: int, stop: int) -> Arrivals:
     """Return the arrivals from row ``start`` up to ``stop``."""
     rows = np.arange(start, stop)
-    return Arrivals({name: take(c, rows) for name, c in a.columns.items()}, a.second[start:stop])
+    return Arrivals(take_columns(a.columns, rows), a.second[start:stop])
 
 
 def _slices(second: F64, speed: float | None) -> list[tuple[int, int]]:
@@ -573,11 +584,11 @@ def _arriving(
     if not len(again):
         return [once]
     later = second[again] + REPEAT_FROM + (REPEAT_TO - REPEAT_FROM) * draws[2][again]
-    return [once, Arrivals({name: take(c, again) for name, c in columns.items()}, later)]
+    return [once, Arrivals(take_columns(columns, again), later)]
 
 
 def _select(arriving: Arrivals, rows: I64) -> Arrivals:
-    return Arrivals({name: take(c, rows) for name, c in arriving.columns.items()}, arriving.second[rows])
+    return Arrivals(take_columns(arriving.columns, rows), arriving.second[rows])
 
 
 def _concat_arrivals(parts: Sequence[Arrivals]) -> Arrivals:

@@ -96,7 +96,7 @@ def read_around_expired(read: Callable[[TimeSlice], Result], expired: tuple[int,
 def select_partitions(session: Any, table: QueryTable, times: TimeSlice) -> Iterator[tuple[Any, ...]]:
     """Yield the key of each partition that has rows in a time slice; its bucket, if any, is the last part, as a date."""
     names = ", ".join(protect_name(name) for name in table.partition_columns)
-    source = f"{protect_name(table.keyspace)}.{protect_name(table.name)}"
+    source = table.cql_name
     first_rows = times.filter(table, "PER PARTITION LIMIT 1")
     cql = f"SELECT {names} FROM {source}{first_rows}" if first_rows else f"SELECT DISTINCT {names} FROM {source}"  # noqa: S608 (quoted)
     for row in session.execute(SimpleStatement(cql, fetch_size=PAGE_ROWS)):

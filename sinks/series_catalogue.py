@@ -358,7 +358,7 @@ def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[lis
 def _latest_times(session: Any, table: QueryTable) -> list[_Series]:
     """Return the series of a table of latest events, each with the least and the greatest time of its rows."""
     names = ", ".join(map(protect_name, (*table.partition_columns, table.time)))
-    cql = f"SELECT {names} FROM {protect_name(table.keyspace)}.{protect_name(table.name)}"  # noqa: S608 (quoted)
+    cql = f"SELECT {names} FROM {table.cql_name}"  # noqa: S608 (quoted)
     series = []
     for key, rows in groupby(session.execute(SimpleStatement(cql, fetch_size=PAGE_ROWS)), lambda row: tuple(row[:-1])):
         times = [ms_from_datetime(row[-1]) for row in rows]
@@ -384,7 +384,7 @@ def _first_and_last_times(
     time = protect_name(table.time)
     ends = [
         session.prepare(
-            f"SELECT {time} FROM {protect_name(table.keyspace)}.{protect_name(table.name)} "  # noqa: S608
+            f"SELECT {time} FROM {table.cql_name} "  # noqa: S608
             f"WHERE {where} ORDER BY {time} {order} LIMIT 1"
         )
         for order in ("ASC", "DESC")

@@ -13,7 +13,7 @@ from fluvial.columnar.records import (
     RecordColumns,
     RowError,
     is_null,
-    take,
+    take_columns,
 )
 from fluvial.engine.layout import EVENT, KEYED_TICK, PARTITION_TICK
 from fluvial.engine.windows import StageBatch
@@ -107,7 +107,7 @@ def reject_invalid_events(pipeline: PlannedPipeline, batch: StageBatch) -> tuple
 
 def take_batch(batch: StageBatch, rows: I64) -> StageBatch:
     """Return the given rows of a batch."""
-    columns = {name: take(column, rows) for name, column in batch.events.columns.items()}
+    columns = take_columns(batch.events.columns, rows)
     return replace(
         batch,
         kind=batch.kind[rows],

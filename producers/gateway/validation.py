@@ -22,7 +22,17 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
-from fluvial.columnar.records import EARLIEST_MS, I64, Column, Doubles, Longs, Mask, RecordColumns, Spans, take
+from fluvial.columnar.records import (
+    EARLIEST_MS,
+    I64,
+    Column,
+    Doubles,
+    Longs,
+    Mask,
+    RecordColumns,
+    Spans,
+    take_columns,
+)
 from fluvial.engine.keys import as_key_text
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
@@ -235,7 +245,7 @@ class EventValidator:
         self._check(columns, invalid, now_ms, prefix)
         rows = invalid.good.nonzero()[0]
         if len(rows) < n:
-            columns = {name: take(c, rows) for name, c in columns.items()}
+            columns = take_columns(columns, rows)
         columns = self._privacy.apply(with_normal_hashtags(columns), self.fields)
         keys = self._record_keys(columns)
         return self._reject_oversized(keys, self._encoder.encode(columns), _rejected_events(invalid), rows)

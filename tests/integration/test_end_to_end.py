@@ -17,10 +17,11 @@ from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.groups import GroupProgress
 from fluvial.verify.oracle.batch import batch_rows
 from fluvial.verify.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.verify.oracle.from_kafka import partitions_of, read_partition, registry
+from fluvial.verify.oracle.from_kafka import registry
 from fluvial.verify.oracle.oracle import OracleResult, Row, run
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
+from support.kafka_oracle import partitions_of, read_partition
 from support.programs import FLUVIAL
 from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
 from support.waiting import until

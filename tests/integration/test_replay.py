@@ -24,10 +24,11 @@ from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_IDLE_MS
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from fluvial.verify.oracle.comparison import identity, read_table
-from fluvial.verify.oracle.from_kafka import registry, run_oracle
+from fluvial.verify.oracle.from_kafka import registry
 from fluvial.verify.oracle.oracle import Row
 from support.commands import Commands, environment
 from support.deployment import configured
+from support.kafka_oracle import run_oracle
 from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 

@@ -17,8 +17,8 @@ from fluvial.run.simulation import simulate
 from fluvial.settings import KafkaSettings, RegistrySettings, Settings
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.publisher import Publisher
-from fluvial.verify.oracle.from_kafka import read_partition
 from fluvial.verify.oracle.from_kafka import registry as schemas_by_id
+from support.kafka_oracle import read_partition
 from support.transport import ends, fresh_topic
 
 pytestmark = pytest.mark.integration

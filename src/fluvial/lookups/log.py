@@ -12,7 +12,7 @@ import numpy as np
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
 from fluvial.columnar.columns import concat_columns
-from fluvial.columnar.records import I64, Column, RecordColumns, take
+from fluvial.columnar.records import I64, Column, RecordColumns, take_columns
 from fluvial.declare.lookups import Lookup
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.plan.row_schemas import version_schema
@@ -114,5 +114,5 @@ class LookupLog:
                 first.message,
             )
         rows = np.flatnonzero(versions.ok)
-        columns = {name: take(column, rows) for name, column in versions.columns.items()}
+        columns = take_columns(versions.columns, rows)
         return StoredVersions(columns, records.offset[rows], records.timestamp[rows], records.next_offset)

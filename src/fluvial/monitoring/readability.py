@@ -20,11 +20,10 @@ def find_read_failure(session: Any, table: QueryTable, lifetime: Lifetime | None
     Raises:
         DRIVER_ERRORS: Cassandra does not answer.
     """
-    source = f"{protect_name(table.keyspace)}.{protect_name(table.name)}"
     limit = f"LIMIT {SAMPLED_ROWS}"
 
     def count_rows(times: TimeSlice) -> int:
-        cql = f"SELECT {protect_name(table.time)} FROM {source} {times.filter(table, limit) or limit}"  # noqa: S608 (quoted)
+        cql = f"SELECT {protect_name(table.time)} FROM {table.cql_name} {times.filter(table, limit) or limit}"  # noqa: S608 (quoted)
         return sum(1 for _ in session.execute(cql))
 
     try:

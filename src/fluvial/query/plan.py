@@ -112,6 +112,11 @@ class QueryTable:
     aggregates: tuple[str, ...] = ()
 
     @property
+    def cql_name(self) -> str:
+        """Its keyspace and name, quoted for a statement."""
+        return f"{protect_name(self.keyspace)}.{protect_name(self.name)}"
+
+    @property
     def window_ms(self) -> int | None:
         """The length of its windows, from its name (``…_minute``, ``…_hour``, ``…_day``); None for any other name."""
         return None if self.bucket is None else _WINDOWS.get(self.name.rpartition("_")[2])
@@ -193,7 +198,7 @@ class Query:
         t = self.table
         names = ", ".join(protect_name(c) for c in self.fetched)
         where = " AND ".join(f"{protect_name(c)} = ?" for c in t.partition_columns)
-        select = f"SELECT {names} FROM {protect_name(t.keyspace)}.{protect_name(t.name)} WHERE {where}"  # noqa: S608 (quoted)
+        select = f"SELECT {names} FROM {t.cql_name} WHERE {where}"  # noqa: S608 (quoted)
         if t.bucket is None:
             return select
         time = protect_name(t.time)

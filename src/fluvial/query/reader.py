@@ -170,9 +170,7 @@ def _has_rows(session: Any, table: QueryTable) -> bool:
         some = islice(all_series(session, table.keyspace, table=table.name, page=SAMPLED_SERIES), SAMPLED_SERIES)
         seen = [(last, text) for text, _, last in some if last is not None]
     if not seen:
-        cql = (
-            f"SELECT {protect_name(table.time)} FROM {protect_name(table.keyspace)}.{protect_name(table.name)} LIMIT 1"  # noqa: S608 — identifiers quoted
-        )
+        cql = f"SELECT {protect_name(table.time)} FROM {table.cql_name} LIMIT 1"  # noqa: S608 — identifiers quoted
         try:
             return session.execute(cql).one() is not None
         except DRIVER_ERRORS as e:
@@ -292,7 +290,7 @@ def _existing(session: Any, query: Query, buckets: Iterable[date], level: int | 
     bucket = protect_name(t.partition_columns[-1])
     statement = prepare_cached(
         session,
-        f"SELECT {bucket} FROM {protect_name(t.keyspace)}.{protect_name(t.name)} "  # noqa: S608 — identifiers quoted
+        f"SELECT {bucket} FROM {t.cql_name} "  # noqa: S608 — identifiers quoted
         f"WHERE {keys}{bucket} IN ? PER PARTITION LIMIT 1",
     )
     waiting = iter(buckets)

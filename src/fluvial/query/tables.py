@@ -91,7 +91,7 @@ def known_keys(session: Any, table: QueryTable, count: int = 5) -> list[tuple[st
     """Return some existing keys, for an error message; none if Cassandra does not answer."""
     names = ", ".join(protect_name(c) for c in table.partition_columns)
     try:
-        rows = session.execute(f"SELECT DISTINCT {names} FROM {_full_name(table)} LIMIT {KNOWN_PARTITIONS}")  # noqa: S608 — identifiers quoted
+        rows = session.execute(f"SELECT DISTINCT {names} FROM {table.cql_name} LIMIT {KNOWN_PARTITIONS}")  # noqa: S608 — identifiers quoted
         return list(dict.fromkeys(tuple(str(v) for v in tuple(row)[: len(table.key)]) for row in rows))[:count]
     except DRIVER_ERRORS:
         return []
@@ -105,10 +105,6 @@ def no_answer(about: str, error: Exception) -> NoAnswerError:
         if isinstance(error, ReadFailure)
         else "`fluvial status` shows the nodes; a shorter range reads less",
     )
-
-
-def _full_name(table: QueryTable) -> str:
-    return f"{protect_name(table.keyspace)}.{protect_name(table.name)}"
 
 
 def _resolution(table: QueryTable, base: str) -> int | None:

@@ -191,7 +191,7 @@ class CassandraStore:
     def _unlisted_series(self, table: QueryTable) -> pa.Table:
         """Return the series of a table that no sink writes, such as the side table of a replay."""
         names = ", ".join(map(protect_name, table.partition_columns))
-        cql = f"SELECT DISTINCT {names} FROM {_full_name(table)} LIMIT {MAX_UNLISTED_PARTITIONS + 1}"  # noqa: S608 (quoted)
+        cql = f"SELECT DISTINCT {names} FROM {table.cql_name} LIMIT {MAX_UNLISTED_PARTITIONS + 1}"  # noqa: S608 (quoted)
         partitions = [tuple(row) for row in self._session.execute(cql)]
         if len(partitions) > MAX_UNLISTED_PARTITIONS:
             raise QueryError(
@@ -219,15 +219,11 @@ def _shard_of(text: str) -> int:
     return crc32(text.encode()) % SHARDS
 
 
-def _full_name(table: QueryTable) -> str:
-    return f"{protect_name(table.keyspace)}.{protect_name(table.name)}"
-
-
 def _select(table: QueryTable, columns: str, varying: str | None) -> str:
     conditions = [f"{protect_name(name)} {'IN' if name == varying else '='} ?" for name in table.partition_columns]
     if table.bucket is not None:
         conditions += [f"{protect_name(table.time)} {operator} ?" for operator in (">=", "<")]
-    return f"SELECT {columns} FROM {_full_name(table)} WHERE {' AND '.join(conditions)}"  # noqa: S608 (quoted)
+    return f"SELECT {columns} FROM {table.cql_name} WHERE {' AND '.join(conditions)}"  # noqa: S608 (quoted)
 
 
 def _values(group: Partitions, keys: Sequence[tuple[Any, ...]]) -> list[Any]:

@@ -18,8 +18,9 @@ from fluvial.transport.publisher import ProducerRecord
 from fluvial.verify.audit.ledger import read_ledger
 from fluvial.verify.oracle.batch import batch_rows
 from fluvial.verify.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.verify.oracle.from_kafka import partitions_of, read_messages, read_partition, registry, run_oracle
+from fluvial.verify.oracle.from_kafka import read_messages, registry
 from fluvial.verify.oracle.oracle import OracleResult, Row
+from support.kafka_oracle import partitions_of, read_partition, run_oracle
 from support.trials.load import Journal
 
 MAX_SHOWN = 5

@@ -122,7 +122,7 @@ class SubjectTables:
     def _delete_latest(self, rows: TableRows, until_ms: int, worker_generation: int) -> int:
         table = rows.table
         where = " AND ".join(f"{protect_name(name)} = ?" for name in (*table.partition_columns, *table.then))
-        statement = self._session.prepare(f"DELETE FROM {_full_name(table)} USING TIMESTAMP ? WHERE {where}")  # noqa: S608 (quoted)
+        statement = self._session.prepare(f"DELETE FROM {table.cql_name} USING TIMESTAMP ? WHERE {where}")  # noqa: S608 (quoted)
         values = [(written, *key) for key, written in rows.last_written.items()]
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
         return max(worker_generation, generation_of(rows.written))
@@ -136,7 +136,7 @@ class SubjectTables:
         else:
             conditions.append(f"{protect_name(table.time)} <= ?")
         statement = self._session.prepare(
-            f"DELETE FROM {_full_name(table)} USING TIMESTAMP ? WHERE {' AND '.join(conditions)}"  # noqa: S608 (quoted)
+            f"DELETE FROM {table.cql_name} USING TIMESTAMP ? WHERE {' AND '.join(conditions)}"  # noqa: S608 (quoted)
         )
         if "generation" in dict(table.columns):
             generation = max(worker_generation, generation_of(rows.written), *self._replay_generations(table))
@@ -155,7 +155,7 @@ class SubjectTables:
         rows.keys = {key for key in partitions if str(key[position]) in self._subject.ids}
         where = [f"{protect_name(name)} = ?" for name in table.partition_columns] + times.conditions(table)
         statement = self._session.prepare(
-            f"SELECT {protect_name(table.time)}, {_write_time(table)} FROM {_full_name(table)} WHERE {' AND '.join(where)}"  # noqa: S608 (quoted)
+            f"SELECT {protect_name(table.time)}, {_write_time(table)} FROM {table.cql_name} WHERE {' AND '.join(where)}"  # noqa: S608 (quoted)
         )
         for _, result in execute_concurrent_with_args(self._session, statement, list(rows.keys), CONCURRENCY):
             for moment, written in result:
@@ -167,7 +167,7 @@ class SubjectTables:
         primary_key = [*table.partition_columns, *table.clustering_columns]
         names = list(dict.fromkeys([*primary_key, table.time, *(["pipeline"] if table.name == ALERTS else [])]))
         selection = ", ".join([*map(protect_name, names), _write_time(table)])
-        cql = f"SELECT {selection} FROM {_full_name(table)}{times.filter(table)}"  # noqa: S608 (quoted)
+        cql = f"SELECT {selection} FROM {table.cql_name}{times.filter(table)}"  # noqa: S608 (quoted)
         for *values, written in self._session.execute(SimpleStatement(cql, fetch_size=PAGE_ROWS)):
             row = dict(zip(names, values, strict=True))
             if self._owns(table, row):
@@ -274,7 +274,3 @@ def _write_time(table: QueryTable) -> str:
 
 def _key_names(table: QueryTable) -> list[str]:
     return [name for name, _ in table.key]
-
-
-def _full_name(table: QueryTable) -> str:
-    return f"{protect_name(table.keyspace)}.{protect_name(table.name)}"

@@ -43,7 +43,7 @@ def scan_rows(session: Any, table: QueryTable, span: WindowRange) -> Iterator[pa
     Raises:
         QueryError: Cassandra does not answer.
     """
-    name = f"{protect_name(table.keyspace)}.{protect_name(table.name)}"
+    name = table.cql_name
     partition_key = table.partition_columns
     key_names = ", ".join(protect_name(c) for c in partition_key)
     columns = [n for n, _ in table.columns if n != table.bucket]

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.records import I64, Column, Longs, Mask, take
+from fluvial.columnar.records import I64, Column, Longs, Mask, take_columns
 from fluvial.correct.replay.arrow_rows import deletion_columns, result_table
 from fluvial.correct.replay.comparison import compare_rows, only_newer, primary_key
 from fluvial.correct.replay.merged_sessions import is_merged
@@ -46,14 +46,10 @@ async def publish_in_chunks(destination: Destination, recomputed: Correction, ch
     deleted = recomputed.deleted
     for first in range(0, max(count, 1), CHUNK_ROWS):
         numbers = np.arange(first, min(first + CHUNK_ROWS, count))
-        rows = _take_rows(recomputed.rows, changed[(changed >= first) & (changed < first + CHUNK_ROWS)])
+        rows = take_columns(recomputed.rows, changed[(changed >= first) & (changed < first + CHUNK_ROWS)])
         correction = Correction(recomputed.pipeline, rows, deleted)
-        await destination.publish(correction, _take_rows(recomputed.rows, numbers), partition)
-        deleted = _take_rows(deleted, numbers[:0])
-
-
-def _take_rows(columns: Columns, rows: I64) -> dict[str, Column]:
-    return {name: take(column, rows) for name, column in columns.items()}
+        await destination.publish(correction, take_columns(recomputed.rows, numbers), partition)
+        deleted = take_columns(deleted, numbers[:0])
 
 
 async def wait_for_sink(settings: Settings, topic: str, verb: str, report: ReportProgress) -> bool:

@@ -14,8 +14,9 @@ from fluvial.declare.tables import Table
 from fluvial.declare.windows import Tumbling
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.verify.oracle.comparison import as_table, compare
-from fluvial.verify.oracle.from_kafka import decode, parse, run_oracle
+from fluvial.verify.oracle.from_kafka import decode, parse
 from fluvial.verify.oracle.oracle import Record
+from support.kafka_oracle import run_oracle
 
 pytestmark = pytest.mark.slow
 
