@@ -23,7 +23,6 @@ from fluvial.aggregates import (
     Top,
 )
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.windows import AlignedWindow
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import lineage
@@ -104,8 +103,8 @@ def describe_declared_tables(
 
 def _window_kind(pipeline: PlannedPipeline) -> WindowKind:
     window = pipeline.window
-    if isinstance(window, AlignedWindow):
-        return "tiling" if window.windows_per_instant == 1 else "overlapping"
+    if window.is_aligned:
+        return "tiling" if window.is_tiled else "overlapping"
     return "session" if window.is_merging else "latest"
 
 

@@ -86,19 +86,19 @@ def _without_early_sessions(pipeline: Pipeline) -> Pipeline:
 
 def _own_code(kind: type[Aggregate]) -> dict[str, Any]:
     """Return what a user has written into the class of an aggregate; nothing for a built-in one."""
-    own = [base for base in kind.__mro__[:-1] if not base.__module__.startswith("fluvial.aggregates.")]
-    if not own:
+    user_classes = [base for base in kind.__mro__[:-1] if not base.__module__.startswith("fluvial.aggregates.")]
+    if not user_classes:
         return {}
     methods = {
         f"{base.__name__}.{name}": method
-        for base in own
+        for base in user_classes
         for name, method in vars(base).items()
         if name in ("start", "open", "locate", "add", "merge", "close", "result")
     }
     # Subclasses of `Increase` continue the checkpoints of version 0.2, which lack these fields.
     added = EXCHANGE_STATE if issubclass(kind, Increase) else {}
-    state = {name: one for name, one in kind.state.items() if name not in added}
-    types = [[(name, one.__name__) for name, one in fields.items()] for fields in (kind.inputs, state)]
+    state = {name: field_type for name, field_type in kind.state.items() if name not in added}
+    types = [[(name, field_type.__name__) for name, field_type in fields.items()] for fields in (kind.inputs, state)]
     bases = [base.__name__ for base in kind.__mro__ if not base.__name__.startswith("_")]
     return {"<class>": (bases, methods, types, kind.result_type.__name__, kind.is_null_if_empty)}
 

@@ -25,13 +25,13 @@ def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[s
     added += [
         optional_field(RIGHT_PREFIX + name, field_type(right, name, join.name)) for name in copyable_fields(right)
     ]
-    own = copyable_fields(left)
-    if clashes := [field["name"] for field in added if field["name"] in own]:
+    left_fields = copyable_fields(left)
+    if clashes := [field["name"] for field in added if field["name"] in left_fields]:
         raise SchemaError(
             f"{join.name}: {left['name']} has a field {clashes[0]}, which the join adds itself",
             hint="rename the field in the schema, with the old name as its alias",
         )
-    fields = [optional_field(name, field_type(left, name, join.name)) for name in own]
+    fields = [optional_field(name, field_type(left, name, join.name)) for name in left_fields]
     return {"type": "record", "name": f"{left['name']} joined with {right['name']}", "fields": [*fields, *added]}
 
 

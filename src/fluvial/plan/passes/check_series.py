@@ -53,20 +53,20 @@ def _describe_divisions(
         if not isinstance(aggregate, OrderedAggregate):
             continue
         schema = selected_schema(pipeline, event_schema)
-        stated = set(aggregate.series_fields)
+        series_fields = set(aggregate.series_fields)
         for field in aggregate.series_fields:
             field_type(schema, field, f"{pipeline.name}: series_fields of {name}")
         harmless = _identifying_fields(pipeline, source) - changing.keys()
         what = f"pipeline {pipeline.name}: {name}"
         if isinstance(aggregate, Increase):
             harmless.add(aggregate.field)  # a meter's total also counts what happened during a reading that is left out
-            for field in sorted(_find_origins(pipeline, schema, {aggregate.field}, stated) & changing.keys()):
+            for field in sorted(_find_origins(pipeline, schema, {aggregate.field}, series_fields) & changing.keys()):
                 yield (
                     f"{what} is the increase of a value that depends on {field}, so a change of {field} counts as "
                     f"consumption. To correct that, {_describe_remedy(aggregate, field)}"
                 )
         selecting = {*pipeline.key, *_find_inputs(pipeline.where, schema), *_find_inputs(aggregate.where, schema)}
-        for field in sorted(_find_origins(pipeline, schema, selecting, stated) - harmless):
+        for field in sorted(_find_origins(pipeline, schema, selecting, series_fields) - harmless):
             problem = f"{what} gets its readings by {field}"
             effect = f"Where that changes within one series, {type(aggregate).__name__} {_describe_effect(aggregate)}"
             if field in changing:
@@ -104,13 +104,13 @@ def _describe_remedy(aggregate: OrderedAggregate, field: str) -> str:
 
 
 def _find_origins(
-    pipeline: PlannedPipeline, schema: RecordSchema, names: set[str], stated: Collection[str]
+    pipeline: PlannedPipeline, schema: RecordSchema, names: set[str], series_fields: Collection[str]
 ) -> set[str]:
-    """Return fields with the inputs of the computed ones in their place, and without the ``stated`` ones."""
+    """Return fields with the inputs of the computed ones in their place, and without the ``series_fields``."""
     for computed in reversed(pipeline.computed):
-        if computed.name in names and computed.name not in stated:
+        if computed.name in names and computed.name not in series_fields:
             names = (names - {computed.name}) | _find_inputs(computed.function, schema)
-    return names.difference(stated)
+    return names.difference(series_fields)
 
 
 def _find_inputs(function: EventFunction | None, schema: RecordSchema) -> set[str]:

@@ -91,9 +91,7 @@ def columns(rows: Sequence[AlertRow]) -> tuple[Columns, Any]:
     return held, np.array([THREE.index(r.key[0]) for r in rows], np.int64)
 
 
-ONE_KEY = PlannedPipeline(
-    **{f: getattr(SENSOR_MINUTE, f) for f in SENSOR_MINUTE.__slots__ if f not in ("key",)}, key=("device",)
-)
+ONE_KEY = replace(SENSOR_MINUTE, key=("device",))
 
 
 @pytest.mark.parametrize("kind", ["threshold", "rate", "z-score"])
