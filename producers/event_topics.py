@@ -1,15 +1,16 @@
 """Event topics: the event of each topic, and its fields as targets of an import."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
-from fluvial.declare.topics import SHIPPED_TOPICS
+from fluvial.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.plans import event_topics_of
 from fluvial.producers.files.source_files import ImportFileError
 
 Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "unsupported"]
@@ -84,8 +85,19 @@ def _field(declared: Mapping[str, Any]) -> EventField:
 
 
 @dataclass(frozen=True, slots=True)
+class EventIdentity:
+    """Events are duplicates if they agree in all fields of ``scope``, and in the first of ``choices`` that is not null."""
+
+    scope: frozenset[str]
+    choices: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
 class EventTopic:
-    """An event topic: its schema, record key and time field, and whether a pipeline reads it."""
+    """An event topic: its schema, record key and time field, and whether a pipeline reads it.
+
+    ``labels`` are the fields by which events are grouped or identified. ``identities`` are those of the topic and its pipelines.
+    """
 
     topic: str
     schema: dict[str, Any]
@@ -93,6 +105,8 @@ class EventTopic:
     event_time: str
     not_empty: frozenset[str]
     declared: bool
+    labels: frozenset[str] = frozenset()
+    identities: tuple[EventIdentity, ...] = ()
 
     def schema_id(self, registry: Registry) -> int:
         """Return the schema's id. For a topic that no pipeline reads, register the schema.
@@ -138,7 +152,37 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
         raise ImportFileError(f"the record key of topic {topic} is unknown", hint=hint)
     identifying = model.identity_scope if model else ()
     not_empty = frozenset({key, *(name for name in identifying if fields[name].required)})
-    return EventTopic(topic, schema, key, model.event_time if model else "event_time", not_empty, declared is not None)
+    labels = {name for name in fields if name.endswith("_id")}
+    if model is None:
+        return EventTopic(topic, schema, key, "event_time", not_empty, declared=False, labels=frozenset(labels))
+    readers = [p for p in catalog.pipelines if {topic, model.name} & set(event_topics_of(p, catalog.pipelines))]
+    identities = _find_identities(model, readers, set(fields))
+    labels.update(name for pipeline in readers for name in _label_fields(pipeline))
+    labels.update(name for identity in identities for name in (*identity.scope, *identity.choices))
+    return EventTopic(
+        topic, schema, key, model.event_time, not_empty, declared is not None, frozenset(labels), identities
+    )
+
+
+def _label_fields(pipeline: PlannedPipeline) -> set[str]:
+    """Return the fields by which a pipeline groups, counts or joins events."""
+    names = {*pipeline.key, pipeline.distinct, pipeline.top}
+    names.update(lookup.event_field or lookup.key for lookup in pipeline.join)
+    if pipeline.rekey is not None and pipeline.rekey.join is not None:
+        names.update(pipeline.rekey.join.left.on, pipeline.rekey.join.right.on)
+    return set(filter(None, names))
+
+
+def _find_identities(topic: Topic, readers: Sequence[PlannedPipeline], fields: set[str]) -> tuple[EventIdentity, ...]:
+    """Return the identities that consist of an event's own fields."""
+    rules = [(topic.identity_scope, topic.identity_choices, topic.identity_has_time)]
+    rules += [((*p.key, *p.identity_scope), p.identity, p.identity_has_time) for p in readers]
+    identities = [
+        EventIdentity(frozenset((*scope, topic.event_time) if has_time else scope), tuple(choices))
+        for scope, choices, has_time in rules
+        if choices and {*scope, *choices} <= fields
+    ]
+    return tuple(dict.fromkeys(identities))
 
 
 def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[PlannedPipeline, ...]:

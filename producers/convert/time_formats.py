@@ -23,7 +23,7 @@ FIRST_SPREADSHEET_DAY = np.datetime64("1899-12-30")
 SPREADSHEET_DAYS = range(18_264, 73_051)
 
 # Only names that mean one offset in the whole world. CST, for example, is also China's time.
-_ZONES = {
+ZONE_OFFSETS = {
     **dict.fromkeys(("Z", "UTC", "GMT", "WET"), "+0000"),
     **dict.fromkeys(("WEST", "CET", "MEZ"), "+0100"),
     **dict.fromkeys(("CEST", "MESZ", "EET", "SAST"), "+0200"),
@@ -292,7 +292,7 @@ def _parse(texts: pa.Array, pattern: str) -> ParsedTimes:
 
 def _offset_minutes(zone: str) -> int | None:
     """Return the UTC offset of a zone such as "GMT+2" or "CEST", or None if the text does not give it."""
-    offset = re.search(r"^(?:UTC|GMT)? ?([+-])(\d{1,2}?):?(\d\d)?$", _ZONES.get(zone.upper(), zone))
+    offset = re.search(r"^(?:UTC|GMT)? ?([+-])(\d{1,2}?):?(\d\d)?$", ZONE_OFFSETS.get(zone.upper(), zone))
     if offset is None:
         return None
     return int(f"{offset[1]}1") * (60 * int(offset[2]) + int(offset[3] or 0))

@@ -26,7 +26,11 @@ from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ENCODING_HINT, NOT_UTF8
 
 DecimalSeparator = Literal[".", ","]
-DECIMAL_HINT = "for numbers such as 12,5 use --decimal ,; for 1,234.5 use --decimal ."
+DECIMAL_HINT = (
+    "for numbers such as 12,5 use --decimal ,; for 1,234.5 use --decimal .; for quality flags use --drop-flags"
+)
+# A number and its quality flags: "10132,1", "016093,1,N,5", "21.4;A". After a space, a letter would be a unit.
+FLAGGED_NUMBER = r"^([+-]?\d+(?:\.\d+)?)[,;|] ?(\d|[A-Za-z]+)(?:,\w)*$"
 
 # Also no-break and thin spaces, and the apostrophes of Swiss numbers.
 _SPACES = r" \x{00A0}\x{202F}\x{2009}'\x{2019}"

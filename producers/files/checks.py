@@ -8,6 +8,7 @@ from dataclasses import replace
 from fluvial.columnar.records import Column
 from fluvial.producers.convert.times import NO_ZONE
 from fluvial.producers.convert.values import DECIMAL_HINT, has_thousands_with_points, is_text
+from fluvial.producers.files.clocks import find_clock
 from fluvial.producers.files.conflicts import ConflictFinder, SharedTimes, identity_fields
 from fluvial.producers.files.derived_columns import time_column_range
 from fluvial.producers.files.event_order import is_ordered
@@ -36,14 +37,14 @@ def check_beginnings(sources: Sequence[SourceFile], plan: ImportPlan) -> list[Ev
             continue
         events = build_events(chunk, plan)
         _check_measure_names(source, chunk)
-        _check_reasons(source, [*events.rejected, *events.dropped], chunk.lines)
+        _check_reasons(source, [*events.rejected, *events.dropped], chunk.lines, plan)
         if plan.decimal is None:
             _check_thousands(source, chunk, plan)
         beginnings.append(events)
     return beginnings
 
 
-def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: int) -> None:
+def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: int, plan: ImportPlan) -> None:
     path = source.file.path
     # Single typos and damaged lines are only rejected.
     many = max(1, lines // 100)
@@ -53,9 +54,11 @@ def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: 
             f"{path}, line {undecodable[0].line}: the text is {NOT_UTF8}", hint=encoding_hint(source.file)
         )
     if local := next((r for r in rejected if NO_ZONE in r.reason), None):
+        clock = find_clock([source], [c for f in plan.fields if f.kind == "time" for c in plan.columns_of(f.name)])
+        advice = f" with --timezone. {clock.advice}" if clock else ", e.g. --timezone Europe/Berlin or --timezone UTC"
         raise ImportFileError(
             f"{path}, line {local.line}: {local.reason.replace(NO_ZONE, 'the time has no zone, so it is ambiguous')}",
-            hint="set the zone of the file's times, e.g. --timezone Europe/Berlin or --timezone UTC",
+            hint=f"set the zone of the file's times{advice}",
         )
     # Otherwise the file's other numbers could be misread: 1.234 may mean 1234 there.
     separated = [r for r in rejected if DECIMAL_HINT in r.reason]

@@ -11,7 +11,7 @@ def words_of(name: str) -> str:
     """Return the last part of a path as words in lower case: "device id" for ``meta.deviceId`` and ``device.id``."""
     parts = [name] if " " in name else [part for part in name.split(".") if not part.isdecimal()] or [name]
     last = " ".join(parts[-2:]) if parts[-1].strip("_") in ("id", "name") else parts[-1]
-    return " ".join(re.sub(r"(?<=[a-z])(?=[A-Z])|[_-]", " ", last).lower().split())
+    return " ".join(re.sub(r"(?<=[a-z])(?=[A-Z])|[_@-]", " ", last).lower().split())
 
 
 # These are searched in the name as it is.
@@ -20,6 +20,10 @@ TIME_NAME = _pattern(
     r"|(?<![a-z])(ts|dt|day|tag|jour|utc)(?![a-z])|_at$|last_changed"
 )
 CLOCK_NAME = _pattern(r"time|zeit|hour|stunde|heure|hora|\bora\b|tijd")
+QUANTITY_NAME = _pattern(
+    r"temp|humid|feucht|pressure|druck|volt|power|leistung|energ|speed|moisture|battery|温度|湿度"
+    r"|(?<![a-z])(hum|rh|co2|voc|pm ?(10|2.?5)|current|flow|rain|wind)(?![a-z])"
+)
 # The best name first: a host has several devices, a room several sensors.
 SENSOR_NAMES = (
     _pattern("sensor|capteur|probe|sonde|fühler|logger|传感器"),
@@ -44,6 +48,13 @@ PLACE = _pattern(
     r"(state|county|country|region|district|city|building|floor|room|site|station|network|plant|line|zone|area|host|node"
     r"|device|sensor|probe|channel|location|machine|rack)( (id|code|name|nr\.?|no\.?|num(ber)?))?"
 )
+# What tells devices with the same id apart, or the inputs of one device.
+ADDRESS = _pattern(
+    r"(.* )?(channel|chan|ch|kanal|canal|port|slot|address|addr|slave|endpoint|instance|phase|axis|circuit|model)"
+    r"( (id|name|index|nr\.?|no\.?|num(ber)?))?"
+)
+STATISTIC = _pattern("value|mean|median|avg|average|min|max|std|sum|total|count|first|last|smp|tot")
+HEIGHT = _pattern(r"(.* )?(depth|height|tiefe|höhe)( .*)?")
 COORDINATE = _pattern(r"(.* )?(lat|latitude|lon|long|lng|longitude|elevation|altitude|easting|northing)( ?\(.*\))?")
 ATTRIBUTE = _pattern(
     r"(.* )?(type|kind|status|state|model|version|firmware|quality|qualifier|flags?|notes?|comments?|remarks?|errors?|mode)"
@@ -54,7 +65,7 @@ METRIC = _pattern(
 )
 UNIT = _pattern(r"(units?|einheit|unité|unidad|unità|uom)( of measure(ment)?| name)?")
 VALUE = _pattern(
-    r"@?(value|val|state|reading|wert|messwert|valeur|valor|valore|result|(sample |raw )?measurement|concentration)"
+    r"(value|val|state|reading|wert|messwert|valeur|valor|valore|result|(sample |raw )?measurement|concentration)"
 )
 HOUR = _pattern(r"(hour|hours|hr|hh|stunde|heure|hora|ora|uur|時)( (ending|of day|utc|local))?")
 ZONE = _pattern(r"(.* )?(tz|time ?zone|zone|zeitzone|offset)( (cd|code|name|id|abbreviation|seconds|minutes))?")

@@ -8,12 +8,13 @@ import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import median
 
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import I64, Doubles, Longs, Spans
+from fluvial.columnar.records import I64, Column, Doubles, Longs, Spans, is_null, take
 from fluvial.engine.hashing import hash_spans
 from fluvial.producers.convert.time_formats import is_time_of_day
 from fluvial.producers.convert.times import format_time
@@ -52,6 +53,7 @@ class _Line:
     sensor: str
     time: int
     values: Mapping[str, float]
+    has_sequence: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,26 @@ def identity_fields(plan: ImportPlan) -> tuple[str, ...]:
     if not {EVENT_TIME, METRIC, VALUE, SEQUENCE} <= {f.name for f in plan.fields}:
         return ()
     return tuple(name for name in (plan.key, METRIC, SEQUENCE, EVENT_TIME) if name in plan.columns)
+
+
+def hash_columns(columns: Sequence[Column]) -> Hashes:
+    """Return a hash of each row of some columns of texts and numbers."""
+    hashes = np.zeros(len(columns[0]), np.uint64)
+    for column in columns:
+        if isinstance(column, Spans):
+            hashes ^= hash_spans(column)
+        elif isinstance(column, Longs | Doubles):
+            hashes ^= column.values.view(np.uint64)
+        hashes *= _ODD_MULTIPLIER
+        hashes ^= hashes >> np.uint64(32)
+    return hashes
+
+
+def describe_lines(first: tuple[Path, int], second: tuple[Path, int]) -> str:
+    """Return the place of two lines for a message. Each is given by its file and its number."""
+    if first[0] == second[0]:
+        return f"{first[0]}, lines {first[1]} and {second[1]}"
+    return f"{first[0]}, line {first[1]}, and {second[0]}, line {second[1]}"
 
 
 class ConflictFinder:
@@ -113,9 +135,15 @@ class ConflictFinder:
         if conflicts and (columns := self._distinguishing_columns(conflicts)):
             raise self._error(columns)
         notes = []
-        if conflicts:
+        if numbered := next((group for group in conflicts if group[0].has_sequence), None):
             notes.append(
-                f"{self._describe(conflicts[0], 'different')}. No column tells them apart, so both are imported."
+                f"{self._describe(numbered, 'different')}. No column tells them apart, and their {SEQUENCE} is equal, so "
+                f"the second is dropped as a duplicate; if they are separate readings, use {SEPARATE_READINGS}"
+            )
+        elif conflicts:
+            notes.append(
+                f"{self._describe(conflicts[0], 'different')}. No column tells them apart, so both are imported. "
+                f"Equal values in such lines count once, unless you add {SEPARATE_READINGS}"
             )
         if equal := next((group for group in groups if _first_pair(group, "equal")), None):
             notes.append(
@@ -128,29 +156,21 @@ class ConflictFinder:
     def _line_hashes(self, events: EventRows) -> tuple[Hashes, I64]:
         """Return a hash of each line's identity, and the position of the line's first event."""
         first = np.flatnonzero(np.diff(events.row, prepend=-1))
-        select = slice(None) if len(first) == len(events) else first
-        hashes = np.zeros(len(first), np.uint64)
-        for name in self._fields:
-            column = events.columns[name]
-            if isinstance(column, Spans):
-                hashes ^= hash_spans(Spans(column.buffer, column.start[select], column.length[select]))
-            elif isinstance(column, Longs):
-                hashes ^= column.values[select].view(np.uint64)
-            hashes *= _ODD_MULTIPLIER
-            hashes ^= hashes >> np.uint64(32)
-        return hashes, first
+        columns = [events.columns[name] for name in self._fields]
+        return hash_columns(columns if len(first) == len(events) else [take(c, first) for c in columns]), first
 
     def _read_groups(self, selected: Hashes) -> list[list[_Line]]:
         """Return the lines with some hashes, grouped by hash."""
         groups: dict[int, list[_Line]] = defaultdict(list)
         for source, rows_before, numbers, events in self._read_events():
             hashes, first = self._line_hashes(events)
+            has_sequence = ~is_null(events.columns[SEQUENCE])[first]
             ends = np.append(first[1:], len(events))
             for i in np.flatnonzero(np.isin(hashes, selected)).tolist():
                 if len(group := groups[int(hashes[i])]) < MAX_GROUP_LINES:
                     row = int(events.row[first[i]])
                     readings = self._readings(events, range(first[i], ends[i]))
-                    group.append(_Line(source, rows_before + row, int(numbers[row]), *readings))
+                    group.append(_Line(source, rows_before + row, int(numbers[row]), *readings, bool(has_sequence[i])))
             selected = selected[[len(groups.get(value, ())) < MAX_GROUP_LINES for value in selected.tolist()]]
             if not len(selected) or sum(map(len, groups.values())) > MAX_LINES:
                 break
@@ -222,10 +242,7 @@ class ConflictFinder:
         pair = _first_pair(group, values)
         assert pair is not None
         first, second, metric = pair
-        first_path, second_path = (self._sources[line.source].file.path for line in (first, second))
-        where = f"{first_path}, lines {first.number} and {second.number}"
-        if first.source != second.source:
-            where = f"{first_path}, line {first.number}, and {second_path}, line {second.number}"
+        where = describe_lines(*((self._sources[line.source].file.path, line.number) for line in (first, second)))
         per_second = next(f.per_second for f in self._plan.fields if f.name == EVENT_TIME)
         return (
             f"{where}: sensor {first.sensor!r} has {values} values of {metric!r} at {format_time(first.time, per_second)} "

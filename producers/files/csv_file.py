@@ -78,6 +78,11 @@ class CsvFile:
         """The file that is read."""
         return self._file
 
+    @property
+    def name_rows(self) -> Sequence[Sequence[str]]:
+        """The parts of the measures' names row by row, if they are in several rows."""
+        return self._layout.name_rows
+
     def read_lines_of_units(self) -> None:
         """Take lines without numbers below the header for data."""
         self._layout = self._layout.without_units()
@@ -102,6 +107,10 @@ class CsvFile:
     def findings(self) -> Sequence[str]:
         """Return what was inferred about the delimiter and the lines around the header."""
         return (*self._notes, *self._layout.findings)
+
+    def heading(self) -> str:
+        """Return the lines above the data, except for the names of the columns."""
+        return self._layout.heading
 
     def names_in_line(self, line: str) -> Sequence[str]:
         """Return the cells of a rejected line if they look like the names of other columns, or else nothing."""
@@ -199,8 +208,13 @@ class CsvFile:
     def _places(self, column: str) -> list[int]:
         """Return the positions of a column: with exactly this name or, if there is none, in another letter case."""
         name = _unquoted(column)
-        exact = [i for i, n in enumerate(self._header) if n == name]
-        return exact or [i for i, n in enumerate(self._header) if name and comparable_name(n) == comparable_name(name)]
+        for names in (self._header, self._layout.short_names):
+            exact = [i for i, n in enumerate(names) if n == name]
+            if places := exact or [
+                i for i, n in enumerate(names) if name and comparable_name(n) == comparable_name(name)
+            ]:
+                return places
+        return []
 
     def _chunk(
         self,

@@ -9,6 +9,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 from pathlib import Path
 
 import numpy as np
@@ -19,6 +20,7 @@ from fluvial.producers.files.csv_rows import split_rows
 from fluvial.producers.files.derived_columns import times_of_day
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import NOT_UTF8, ImportFileError, comparable_name
+from fluvial.producers.files.stacked_names import find_name_rows
 from fluvial.producers.files.text_files import encoding_hint
 
 DELIMITERS = ",;\t|"
@@ -52,6 +54,8 @@ class CsvLayout:
     ``repeated`` are the names of several columns, which are numbered in ``header``. ``line`` is the text of the header; a
     file that consists of several exports has it several times. In an ``annotated`` file, lines with # precede each one.
     ``units`` are those in the lines below the header, or "", for each column; ``unit_rows`` is the number of these lines.
+    ``heading`` is the text of the skipped rows without the header. If names are in several rows, ``name_rows`` has their
+    parts row by row, and ``short_names`` what each column is called by the header alone.
     """
 
     delimiter: str
@@ -63,6 +67,9 @@ class CsvLayout:
     annotated: bool = False
     units: tuple[str, ...] = ()
     unit_rows: int = 0
+    heading: str = ""
+    name_rows: tuple[Sequence[str], ...] = ()
+    short_names: tuple[str, ...] = ()
 
     def without_units(self) -> "CsvLayout":
         """Return the layout in which all lines below the header are data."""
@@ -123,7 +130,8 @@ def infer_layout(
     names, repeated, notes = _complete_names(header, best, best.header + 1 + units)
     below_header = [best.cells(best.header + 1 + i) for i in range(units)]
     annotated = best.header > 0 and best.cells(best.header - 1)[0] in _ANNOTATIONS[1:]
-    return CsvLayout(
+    heading_rows = [*best.rows[: best.header], *best.rows[best.header + 1 : best.header + 1 + units]]
+    layout = CsvLayout(
         best.delimiter,
         tuple(names),
         best.header + 1 + units,
@@ -131,9 +139,56 @@ def infer_layout(
         repeated,
         best.rows[best.header],
         annotated,
-        tuple(next(filter(None, map(known_unit, column)), "") for column in zip(*below_header, strict=False)),
+        _units_of_columns(below_header),
         units,
+        b"\n".join(heading_rows).decode(errors="replace"),
     )
+    if annotated:
+        return layout
+    return _with_stacked_names(layout, best, 0 if header_line is None else best.header, default)
+
+
+def _with_stacked_names(layout: CsvLayout, reading: _Reading, top: int, expected_delimiter: str) -> CsvLayout:
+    """Return the layout with the names of all rows from ``top`` on that have some; see `find_name_rows`."""
+    width = len(layout.header)
+    end = min(len(reading.rows), reading.header + MAX_UNIT_ROWS + 2)
+    rows = [(reading.cells(i) + [""] * width)[:width] for i in range(top, end)]
+    header = reading.header - top
+    first_data = next((i for i in range(header + 1, len(rows)) if any(map(_DATE.fullmatch, rows[i]))), None)
+    if first_data is None or first_data < 2:
+        return layout
+    data_row = rows[first_data]
+    named = [i for i in range(width) if any(row[i] for row in rows[header:first_data])]
+    untimed = [i for i in named if not _DATE.fullmatch(data_row[i]) and ":" not in data_row[i]]
+    # Ids before the measures have their name in one row only.
+    nearby_rows = rows[max(header - 1, 0) : first_data]
+    measures = list(dropwhile(lambda i: sum(bool(row[i]) for row in nearby_rows) < 2, untimed))
+    name_rows = find_name_rows(rows[:first_data], header, measures) if measures else {}
+    if not name_rows:
+        return layout
+    names = list(layout.header)
+    for column in set(named) - set(measures):
+        if not TIME_NAME.search(rows[header][column]):
+            parts = [row[column] for row in rows[header:first_data] if row[column]]
+            names[column] = next(filter(TIME_NAME.search, parts), names[column])
+    for column, *parts in zip(measures, *name_rows.values(), strict=True):
+        names[column] = " ".join(" ".join(parts).split())
+    unit_rows = [rows[i] for i in range(header + 1, first_data) if i not in name_rows]
+    findings = _findings(replace(reading, header=top + min(name_rows)), expected_delimiter, 0)
+    return replace(
+        layout,
+        header=tuple(names),
+        skipped=top + first_data,
+        findings=(*findings, f"column names continue to line {reading.line[top + first_data - 1]}"),
+        units=_units_of_columns(unit_rows),
+        unit_rows=first_data - header - 1,
+        name_rows=tuple(name_rows.values()),
+        short_names=layout.header,
+    )
+
+
+def _units_of_columns(rows: Sequence[Sequence[str]]) -> tuple[str, ...]:
+    return tuple(next(filter(None, map(known_unit, column)), "") for column in zip(*rows, strict=False))
 
 
 def _complete_names(

@@ -1,7 +1,7 @@
 """Columns that are not in the rows of a file, but in its path, in the order of its rows, or in the names of its columns."""
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import groupby
 
@@ -59,6 +59,9 @@ class DerivedFile:
 
     def findings(self) -> Sequence[str]:
         return self._source.findings()
+
+    def heading(self) -> str:
+        return self._source.heading()
 
     def names_in_line(self, line: str) -> Sequence[str]:
         return self._source.names_in_line(line)
@@ -148,33 +151,54 @@ class TimeColumns(DerivedFile):
         names = dict.fromkeys([*columns, *(m.column for m in melted)])
         stored = [c for c in names if c not in self._derived]
         for chunk in self._source.chunks([*stored, *self._columns], ()):
-            cells = self._cells(chunk, stored)
-            width = len(self._columns)
-            yield Chunk(
-                {c: cells[c] for c in columns if c in cells},
-                [MeasureColumn(m.metric, cells[m.column]) for m in melted],
-                np.repeat(chunk.line, width),
-                chunk.rejected,
-                lambda row, raw=chunk.raw, width=width: raw(row // width),  # type: ignore[misc]
-                len(chunk) * width + len(chunk.rejected),
-                chunk.position,
-            )
+            yield unpivot(chunk, {TIME: self._times}, {VALUE: self._columns}, columns, melted)
 
     def _expand(self, m: MeltedColumn) -> list[MeltedColumn]:
         """Return `VALUE` for a wildcard. The other numbers of a line, such as its total, belong to none of the times."""
         return [MeltedColumn(self.last_name(VALUE), VALUE)] if m.every_leaf else [m]
 
-    def _cells(self, chunk: Chunk, stored: Sequence[str]) -> dict[str, pa.Array]:
-        line, column = np.divmod(np.arange(len(chunk) * len(self._columns)), len(self._columns))
-        parts = [decoded_array(chunk.columns[name]) for name in self._columns]
-        if len({part.type for part in parts}) > 1:
-            common = pa.large_string() if any(is_text(part.type) for part in parts) else pa.float64()
-            parts = [part.cast(common) for part in parts]
-        return {
-            **{name: chunk.columns[name].take(line) for name in stored if name in chunk.columns},
-            TIME: pa.array(self._times, pa.large_string()).take(column),
-            VALUE: pa.concat_arrays(parts).take(column * len(chunk) + line),
-        }
+
+def unpivot(
+    chunk: Chunk,
+    labels: Mapping[str, Sequence[str]],
+    stacks: Mapping[str, Sequence[str | None]],
+    columns: Sequence[str],
+    melted: Sequence[MeltedColumn],
+) -> Chunk:
+    """Return k rows for each row of a chunk, with the requested ``columns`` and measures.
+
+    ``labels`` has the k texts of a new column. ``stacks`` has, for further new columns, the k columns that their cells come
+    from; None gives null. Other columns are repeated.
+    """
+    width = len(next(iter(labels.values())))
+    row, position = np.divmod(np.arange(len(chunk) * width), width)
+    cells = {}
+    for name in {*columns, *(m.column for m in melted)}:
+        if name in labels:
+            cells[name] = pa.array(labels[name], pa.large_string()).take(position)
+        elif name in stacks:
+            parts = [pa.nulls(len(chunk)) if c is None else decoded_array(chunk.columns[c]) for c in stacks[name]]
+            cells[name] = _concatenate(parts).take(position * len(chunk) + row)
+        elif name in chunk.columns:
+            cells[name] = chunk.columns[name].take(row)
+    return Chunk(
+        {c: cells[c] for c in columns if c in cells},
+        [MeasureColumn(m.metric, cells[m.column]) for m in melted],
+        np.repeat(chunk.line, width),
+        chunk.rejected,
+        lambda index: chunk.raw(index // width),
+        len(chunk) * width + len(chunk.rejected),
+        chunk.position,
+    )
+
+
+def _concatenate(parts: Sequence[pa.Array]) -> pa.Array:
+    types = {part.type for part in parts} - {pa.null()}
+    if len(types) == 1:
+        (common,) = types
+    else:
+        common = pa.large_string() if any(map(is_text, types)) else pa.float64()
+    return pa.concat_arrays([part.cast(common) for part in parts])
 
 
 def times_of_day(names: Sequence[str]) -> list[str] | None:

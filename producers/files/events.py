@@ -16,16 +16,19 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.avro.encoder import Encoder
+from fluvial.columnar.arrow_columns import column_to_arrow, spans_from_arrow
 from fluvial.columnar.columns import concat_spans, repeat_text, spans_from_strings
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.engine.keys import as_key_text
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
+from fluvial.producers.convert.mojibake import repair_cells
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.convert.time_formats import interval_starts
 from fluvial.producers.convert.times import TimeRules, format_time
 from fluvial.producers.convert.units import without_unit
 from fluvial.producers.convert.values import (
+    FLAGGED_NUMBER,
     MIXED,
     bytes_of,
     cell_texts,
@@ -106,6 +109,8 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
     bad = [invalid.rejected(i, int(chunk.line[i]), chunk.raw(i)) for i in invalid.bad_rows().tolist()]
     if plan.melt:
         row, melted, nulls, empty = _melt(chunk.melted, measures, faults, good, plan.units)
+        if plan.repair_text:
+            melted[METRIC] = spans_from_arrow(repair_cells(column_to_arrow(melted[METRIC])))
     else:
         row, melted, nulls, empty = np.flatnonzero(good), {}, 0, 0
     if len(row) < n or plan.melt:
@@ -129,7 +134,10 @@ def build_events(chunk: Chunk, plan: ImportPlan) -> EventRows:
 def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRules, invalid: InvalidRows) -> Column:
     """Return the cells of the columns that are mapped to a field."""
     parts = [chunk.columns[name] for name in plan.columns_of(f.name)]
-    source, cells = ",".join(plan.columns_of(f.name)), parts[0]
+    if plan.repair_text and f.kind in ("text", "texts"):
+        parts = [repair_cells(part) for part in parts]
+    source = ",".join(plan.columns_of(f.name))
+    cells = parts[0]
     if f.kind == "time":
         cells = join_times(parts, invalid, f.name) if len(parts) > 1 else cells
         valid_before = invalid.good
@@ -139,8 +147,10 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
             invalid.quote(row, text)
         return column
     if f.kind == "text":
-        is_name = f.name == plan.key or f.name in plan.not_empty
-        parts = [_readable(part, invalid, f.name, " \0" if is_name else "\0") for part in parts]
+        is_name = f.name == plan.key or f.name in plan.not_empty or f.name in plan.labels
+        where = f.name if source == f.name else f"{f.name} (column {source})"
+        parts = [to_texts(p, plan.nulls, invalid, where, f"{f.name}={source}") if _is_wrapped(p) else p for p in parts]
+        parts = [_readable(part, invalid, f.name, " \t\r\n\0" if is_name else "\0") for part in parts]
         for part in parts if is_name else ():
             _mark_shortened_numbers(part, invalid, f.name)
         cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else parts[0]
@@ -149,6 +159,11 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
     elif f.kind in ("texts", "numbers") and is_text(cells.type):
         cells = lists_in_texts(to_utf8(cells, invalid, f.name), source)
     return convert_column(cells, f, times, plan.nulls, invalid, source)
+
+
+def _is_wrapped(cells: pa.Array) -> bool:
+    """Whether an array can hold texts, although its type is no text."""
+    return bool(cells.type == MIXED or pa.types.is_dictionary(cells.type))
 
 
 def _mark_shortened_numbers(cells: pa.Array, invalid: InvalidRows, where: str) -> None:
@@ -226,7 +241,9 @@ def _join_texts(parts: Sequence[pa.Array], invalid: InvalidRows, where: str) -> 
 
 
 def _plain(cells: pa.Array, plan: ImportPlan, invalid: InvalidRows, where: str) -> pa.Array:
-    """Return numbers in texts without the separators that the user has specified."""
+    """Return numbers in texts without the flags and separators that the user has specified."""
+    if plan.drop_flags and (is_text(cells.type) or cells.type == MIXED):
+        cells = pc.replace_substring_regex(to_texts(cells, (), invalid, where, where), FLAGGED_NUMBER, r"\1")
     if plan.decimal is None or not is_text(cells.type):
         return cells
     return plain_numbers(to_utf8(cells, invalid, where), plan.decimal, plan.nulls, invalid, where)

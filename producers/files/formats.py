@@ -14,10 +14,11 @@ from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.json_file import SCRIPT_PREFIX, JsonRecords
 from fluvial.producers.files.parquet_file import ParquetFile, read_arrow_records, read_parquet_records
 from fluvial.producers.files.record_file import RecordFile
+from fluvial.producers.files.sensor_columns import SensorColumns
 from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.files.text_files import BlockReader, looks_western
 
-Format = Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html"]
+Format = Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"]
 RECORD_FORMATS = ("ndjson", "avro", "parquet", "arrow")
 
 WESTERN_NOTE = (
@@ -61,6 +62,7 @@ class ReadOptions:
         explode: paths of lists whose items are the rows, outer lists first. Lists side by side are separated by commas.
         time_columns: ``FIRST..LAST``, the columns whose names are times.
         may_have_units: whether lines without numbers below the header of a table are units; otherwise they are data.
+        sensor_columns: ``A,B``, the sensors with which the names of columns begin or end.
     """
 
     kind: Format | None = None
@@ -72,6 +74,7 @@ class ReadOptions:
     explode: tuple[str, ...] = ()
     time_columns: str | None = None
     may_have_units: bool = True
+    sensor_columns: str | None = None
 
 
 def open_sources(files: Sequence[InputFile], options: ReadOptions) -> list[SourceFile]:
@@ -86,6 +89,8 @@ def open_sources(files: Sequence[InputFile], options: ReadOptions) -> list[Sourc
             source.read_lines_of_units()
     if options.time_columns is not None:
         sources = [TimeColumns(source, options.time_columns) for source in sources]
+    if options.sensor_columns is not None:
+        sources = [SensorColumns(source, options.sensor_columns.split(",")) for source in sources]
     return [PathColumns(source) for source in sources]
 
 
@@ -139,6 +144,11 @@ def _open_text(file: InputFile, kind: Format, options: ReadOptions) -> SourceFil
             *text_field_notes(_text_sample(file, encoding)),
         ]
         return RecordFile(file, partial(read_line_protocol, file, encoding), notes)
+    if kind == "senml":
+        from fluvial.producers.files.senml_file import read_senml  # loads the gateway
+
+        notes.append("SenML: base names, times and values are applied; --format ndjson reads the plain records")
+        return RecordFile(file, partial(read_senml, file, encoding), notes)
     if kind == "html":
         from fluvial.producers.files.spreadsheet import open_html_table
 
@@ -172,6 +182,11 @@ def detect_format(file: InputFile, encoding: str | None = None) -> Format:
             f"{file.path} is a binary file of an unknown format",
             hint="export it as CSV, JSON, Parquet or Avro; in a folder or archive, select files with --member '*.csv'",
         )
+    if re.search(rb'"(bn|bt|n)"\s*:', text):
+        from fluvial.producers.files.senml_file import is_senml
+
+        if is_senml(text):
+            return "senml"
     # The first line of NDJSON may be broken.
     if _JSON.match(text) or SCRIPT_PREFIX.match(text) or 2 * len(_JSON_LINE.findall(text)) >= max(text.count(b"\n"), 1):
         return "ndjson"

@@ -1,5 +1,6 @@
 """The plan of an import: the source of each event field, checked against the event's schema and the files."""
 
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from difflib import get_close_matches
@@ -13,12 +14,14 @@ from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.units import shared_unit, units_in_cells
 from fluvial.producers.convert.values import (
     DEFAULT_NULLS,
+    FLAGGED_NUMBER,
     DecimalSeparator,
     convert_column,
     is_measure,
     similar_to_number,
 )
 from fluvial.producers.event_topics import EventField
+from fluvial.producers.files.clocks import find_clock
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.files.source_files import ImportFileError, MeltedColumn, SourceFile, comparable_name, list_names
 
@@ -34,6 +37,7 @@ class ImportRequest:
     ``column``,
     ``metric=column``, or ``prefix.*`` for every number below a prefix. ``nulls`` are texts that mean null in columns of
     numbers and times. ``decimal`` is the decimal separator of texts whose thousands may be separated, too.
+    ``drop_flags`` removes quality flags after numbers, ``repair_text`` decodes texts that were encoded twice.
     """
 
     columns: Mapping[str, str] = field(default_factory=dict)
@@ -43,6 +47,8 @@ class ImportRequest:
     times: TimeRules = field(default_factory=lambda: TimeRules(time_format=AUTO))
     nulls: tuple[str, ...] = DEFAULT_NULLS
     decimal: DecimalSeparator | None = None
+    drop_flags: bool = False
+    repair_text: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +58,8 @@ class ImportPlan:
     ``key`` is the field of the record key; ``not_empty`` are text fields that must not be empty. ``constants`` hold
     columns of one row. If a file lacks a column of ``columns``, the field has its default there. ``notes`` tell the user
     what is omitted. ``joined`` has the fields whose texts are in several columns, such as date and time. ``units``
-    are those of the measures by metric, or that of the field value.
+    are those of the measures by metric, or that of the field value. ``labels`` are further text fields by which events are
+    grouped or identified.
     """
 
     fields: tuple[EventField, ...]
@@ -68,6 +75,19 @@ class ImportPlan:
     decimal: DecimalSeparator | None = None
     joined: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     units: Mapping[str, str] = field(default_factory=dict)
+    drop_flags: bool = False
+    repair_text: bool = False
+    labels: frozenset[str] = frozenset()
+
+    def with_labels(self, labels: frozenset[str]) -> "ImportPlan":
+        """Return the plan with its ``labels``. All other texts are content, which is empty where a line has none."""
+        fields = tuple(
+            replace(f, has_default=True, default="")
+            if f.kind == "text" and f.required and not f.symbols and f.name not in labels | self.not_empty
+            else f
+            for f in self.fields
+        )
+        return replace(self, fields=fields, labels=labels)
 
     def columns_of(self, field_name: str) -> tuple[str, ...]:
         """Return the columns that are mapped to a field."""
@@ -147,6 +167,7 @@ def plan_import(
     lacking = [f.name for f in fields if f.required and f.name not in taken and f.name not in columns]
     if lacking:
         source = next((s for s in sources if s.missing(lacking)), sources[0])
+        _check_readable(source)
         raise ImportFileError(
             f"the event needs {' and '.join(lacking)}",
             hint="add "
@@ -159,6 +180,11 @@ def plan_import(
         units = _units(melt, sources, notes)
         if VALUE in columns and (unit := _unit(columns[VALUE], sources, notes)):
             units[VALUE] = unit
+    if request.times.zone is not None:
+        times = [c for f, text in columns.items() if by_name[f].kind == "time" for c in joined.get(f, (text,))]
+        clock = find_clock(sources, times)
+        if clock is not None and clock.contradicts(request.times.zone):
+            notes.append(f"--timezone {request.times.zone} may shift the times. {clock.advice}")
     return ImportPlan(
         tuple(fields),
         key,
@@ -173,6 +199,8 @@ def plan_import(
         request.decimal,
         joined,
         units,
+        request.drop_flags,
+        request.repair_text,
     )
 
 
@@ -236,6 +264,12 @@ def _parse_wildcard_melt(
     for leaves in leaves_of_files:
         for path, seen in leaves.texts.items():
             texts.setdefault(path, []).extend(seen)
+    if request.drop_flags:
+        # Through float, since leading zeros would mark the column as an id.
+        texts = {
+            path: [re.sub(FLAGGED_NUMBER, lambda cell: str(float(cell[1])), text) for text in cells]
+            for path, cells in texts.items()
+        }
     units = {path: units_in_cells(seen, request.nulls) for path, seen in texts.items() if path not in used}
     leaf_units = {path: names[0] for path, names in units.items() if len(names) == 1}
     changing = {path: names for path, names in units.items() if len(names) > 1}
@@ -292,6 +326,16 @@ def _check_columns(columns: Sequence[str], sources: Sequence[SourceFile], option
                 f"{option}: {s.file.path} has no column {missing[0]}",
                 hint=_unknown_name(missing[0], s.available(), "columns are"),
             )
+
+
+def _check_readable(source: SourceFile) -> None:
+    """Report the reason if a file has no columns because its lines are rejected. No mapping would help."""
+    chunk = None if source.available() else next(source.chunks((), ()), None)
+    if chunk is not None and chunk.rejected:
+        problem, _, hint = chunk.rejected[0].reason.partition("; ")
+        raise ImportFileError(
+            f"{source.file.path}, line {chunk.rejected[0].line}: {problem}", hint=hint or "check the file"
+        )
 
 
 def _check_metrics(melt: Sequence[MeltedColumn]) -> None:

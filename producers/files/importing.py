@@ -14,6 +14,7 @@ from fluvial.columnar.arrow_columns import spans_to_arrow
 from fluvial.columnar.records import Column, Doubles, Longs, Spans, take
 from fluvial.engine.keys import as_key_text
 from fluvial.producers.files.checks import DataCheck
+from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter
 from fluvial.producers.files.events import EncodedEvents, EventEncoder, EventRows
 from fluvial.producers.files.import_plan import METRIC, UNIT, VALUE
@@ -141,12 +142,14 @@ class Importer:
         *,
         order: EventSorter | None = None,
         check: DataCheck | None = None,
+        notes: EventNotes | None = None,
     ) -> None:
         """``event_time`` is the field whose latest value per key is collected in ``latest``, for `complete`.
 
         With ``order``, the events of all files are published by `publish_sorted`, and added to ``check`` before.
         """
         self._check = check
+        self._notes = notes
         self._order = order
         self._publisher = publisher
         self._topic = topic
@@ -198,6 +201,8 @@ class Importer:
         if chunk is None:
             return None
         prepared = self._preparation.encode(chunk)
+        if self._notes is not None:
+            self._notes.add(source.file.path, chunk.line, prepared)
         if self._check is not None:
             self._check.add(source, prepared.accepted)
         if self._order is not None:
@@ -216,11 +221,14 @@ def dry_run_file(
     report: Callable[[FileProgress], None],
     series: SeriesCounter | None = None,
     check: DataCheck | None = None,
+    notes: EventNotes | None = None,
 ) -> FileSummary:
     """Read a whole file and return the summary that an import would have. Nothing is published."""
     count = _FileCounter(source.file)
     for chunk in _chunks(source, preparation):
         prepared = preparation.encode(chunk)
+        if notes is not None:
+            notes.add(source.file.path, chunk.line, prepared)
         if check is not None:
             check.add(source, prepared.accepted)
         if series is not None:

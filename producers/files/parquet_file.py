@@ -86,6 +86,10 @@ class ParquetFile:
         """Return nothing: Parquet files describe themselves."""
         return ()
 
+    def heading(self) -> str:
+        """Return nothing: the file has only rows."""
+        return ""
+
     def names_in_line(self, line: str) -> Sequence[str]:
         """Return nothing: the schema has all names."""
         return ()

@@ -152,6 +152,10 @@ class RecordFile:
         """Return what was inferred about the file's format."""
         return self._notes
 
+    def heading(self) -> str:
+        """Return nothing: the file has only records."""
+        return ""
+
     def names_in_line(self, line: str) -> Sequence[str]:
         """Return nothing: each record has its own names."""
         return ()

@@ -121,6 +121,10 @@ class SourceFile(Protocol):
         """Return what was inferred about the file's format, for the user to check."""
         ...
 
+    def heading(self) -> str:
+        """Return the lines above the data, except for the names of the columns."""
+        ...
+
     def names_in_line(self, line: str) -> Sequence[str]:
         """Return the cells of a rejected line if they look like the names of other columns, or else nothing."""
         ...

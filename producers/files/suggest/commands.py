@@ -18,17 +18,26 @@ from fluvial.producers.files.formats import ReadOptions, open_sources
 from fluvial.producers.files.import_plan import EVENT_TIME, METRIC, SENSOR_ID, UNIT, VALUE, ImportPlan, ImportRequest
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile, list_names
+from fluvial.producers.files.suggest.mixed_series import divide_series
 from fluvial.producers.files.suggest.numbers import NumberChoice, choose_numbers, missing_value_texts
 from fluvial.producers.files.suggest.sample import Beginning, read_sample
 from fluvial.producers.files.suggest.series import SeriesChoice, choose_series, with_column
 from fluvial.producers.files.suggest.shapes import reshaping_options
-from fluvial.producers.files.suggest.times import UNKNOWN_ZONE, TimeChoice, choose_times, find_time_columns
+from fluvial.producers.files.suggest.times import (
+    UNKNOWN_ZONE,
+    TimeChoice,
+    choose_times,
+    find_time_columns,
+    sort_by_time,
+)
 
 MAX_FILES, MAX_ALTERNATIVES, MAX_REFINEMENTS = 20, 6, 3
 # Other lists, such as the gateways that received a message, come last among the alternatives.
 _LIST_OF_READINGS = re.compile("(?i)value|reading|data|measure|sample|point|record|series")
 
 MakePlan = Callable[[ImportRequest, Sequence[SourceFile]], ImportPlan]
+# A choice that works, with the notes of its trial.
+_TriedChoice = tuple[SeriesChoice, Sequence[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +68,10 @@ def suggest_options(
     files = files[:: -(-len(files) // MAX_FILES)]
     errors: list[ImportFileError] = []
     by_shape: dict[ReadOptions, list[Suggestion]] = {}
-    for shape in (*reshaping_options(files[0], options), options):
+    reshaped = reshaping_options(files[0], options)
+    if any(shape.sensor_columns for shape in reshaped):  # each file can have other sensors
+        reshaped = [shape for shape in reshaped if all(shape in reshaping_options(f, options) for f in files[1:])]
+    for shape in (*reshaped, options):
         suggester = _Suggester(files, shape, options, request, make_plan)
         if by_shape and shape == options and not suggester.is_alternative_to(next(iter(by_shape))):
             break
@@ -79,6 +91,8 @@ def suggest_options(
 
 
 def _shape_condition(shape: ReadOptions) -> str:
+    if shape.sensor_columns:
+        return f"the sensors are {shape.sensor_columns}"
     return f"the readings are in {shape.explode[-1]}" if shape.explode else "each record is one measurement"
 
 
@@ -105,7 +119,7 @@ class _Suggester:
 
     def is_alternative_to(self, reshaped: ReadOptions) -> bool:
         """Whether the rows themselves may be the readings, although their lists or columns are, too."""
-        return reshaped.time_columns is None and len(self._sample.rows(())) > len(self._sources)
+        return bool(reshaped.explode) and len(self._sample.rows(())) > len(self._sources)
 
     def suggest(self, errors: list[ImportFileError]) -> Iterator[Suggestion]:
         """Yield the suggestions that work. Add the reasons why others don't to ``errors``."""
@@ -125,15 +139,33 @@ class _Suggester:
                 if len(c) > 1 or TIME_NAME.search(n) or not sample.values(n)[0].isdecimal()
             }
             columns = [name for name in sample.cells if name not in times and name not in time.columns]
-            for numbers in choose_numbers(sample, columns, self._request.decimal):
+            for numbers in choose_numbers(sample, columns, self._request):
                 choices = choose_series(sample, columns, numbers.columns, self._sources, self._inside)
                 choices = [choice for choice in choices if self._uses_list(time, choice)]
                 working = self._try_all(time, numbers, choices, errors)
+                working = self._with_divided_series(time, numbers, working, columns)
                 for series, notes in working:
                     conditions = (time.condition, numbers.condition, series.condition if len(working) > 1 else "")
-                    remarks = (time.assumption, *self._remarks(time, series), *notes)
+                    remarks = (time.assumption, *self._remarks(time, numbers, series), *notes)
                     options = tuple(self._arguments(time, numbers, series))
                     yield Suggestion(options, tuple(filter(None, conditions)), tuple(filter(None, remarks)))
+
+    def _with_divided_series(
+        self, time: TimeChoice, numbers: NumberChoice, working: Sequence[_TriedChoice], columns: Sequence[str]
+    ) -> list[_TriedChoice]:
+        """Put an alternative before each choice that may mix several series. The data cannot prove it, so both stay."""
+        unused = [name for name in columns if not any(name in series.labels for series, _ in working)]
+        time_order = sort_by_time(self._sample, time)
+        alternatives = []
+        for series, notes in working:
+            divided = [c for c in divide_series(self._sample, series, unused, time_order) if c != series]
+            if divided:
+                alternatives += self._try_all(time, numbers, divided, [])
+                added = " and ".join(name for name in divided[0].labels if name not in series.labels)
+                conditions = (series.condition, f"{added} can change within one series")
+                series = replace(series, condition=", and ".join(filter(None, conditions)))
+            alternatives.append((series, notes))
+        return alternatives
 
     def _uses_list(self, time: TimeChoice, series: SeriesChoice) -> bool:
         """Whether the items of an exploded list are readings: they have the measures, and a time or a name of their own."""
@@ -144,7 +176,7 @@ class _Suggester:
 
     def _try_all(
         self, time: TimeChoice, numbers: NumberChoice, choices: Sequence[SeriesChoice], errors: list[ImportFileError]
-    ) -> list[tuple[SeriesChoice, Sequence[str]]]:
+    ) -> list[_TriedChoice]:
         """Return the choices that work, with notes. If all of them merge series, add the columns that tell these apart."""
         for _ in range(MAX_REFINEMENTS + 1):
             working, refined = [], []
@@ -223,7 +255,8 @@ class _Suggester:
             melt=() if series.metric else (",".join(self._melted(series.measures)),),
             times=replace(self._request.times, zone=zone, time_format=time.time_format),
             decimal=numbers.decimal,
-            nulls=self._null_texts(series) or self._request.nulls,
+            drop_flags=numbers.drop_flags,
+            nulls=self._null_texts(numbers, series) or self._request.nulls,
         )
 
     def _name_of_files(self) -> str:
@@ -240,8 +273,10 @@ class _Suggester:
             f"{m}={name}" if ends.count(end) > 1 else name for name, end, m in zip(measures, ends, metrics, strict=True)
         ]
 
-    def _null_texts(self, series: SeriesChoice) -> tuple[str, ...]:
-        return missing_value_texts(self._sample, series.measures) if self._request.nulls == DEFAULT_NULLS else ()
+    def _null_texts(self, numbers: NumberChoice, series: SeriesChoice) -> tuple[str, ...]:
+        return (
+            missing_value_texts(self._sample, series.measures, numbers) if self._request.nulls == DEFAULT_NULLS else ()
+        )
 
     def _arguments(self, time: TimeChoice, numbers: NumberChoice, series: SeriesChoice) -> Iterator[str]:
         def option(name: str, value: str) -> tuple[str, ...]:
@@ -252,6 +287,7 @@ class _Suggester:
             for paths in self._shape.explode:
                 yield from option("--explode", paths)
             yield from option("--time-columns", self._shape.time_columns) if self._shape.time_columns else ()
+            yield from option("--sensor-columns", self._shape.sensor_columns) if self._shape.sensor_columns else ()
         for name, pairs in (("--constant", request.constants), ("--map", request.columns)):
             for field, value in pairs.items():
                 yield from option(name, f"{field}={value}")
@@ -263,12 +299,14 @@ class _Suggester:
             yield from option("--timezone", time.zone)
         if numbers.decimal is not None and self._request.decimal is None:
             yield from option("--decimal", numbers.decimal)
-        for text in self._null_texts(series):
+        if numbers.drop_flags and not self._request.drop_flags:
+            yield "--drop-flags"
+        for text in self._null_texts(numbers, series):
             yield from option("--null", text)
 
-    def _remarks(self, time: TimeChoice, series: SeriesChoice) -> Iterator[str]:
+    def _remarks(self, time: TimeChoice, numbers: NumberChoice, series: SeriesChoice) -> Iterator[str]:
         sample = self._sample
-        if codes := [text for text in self._null_texts(series) if text not in DEFAULT_NULLS]:
+        if codes := [text for text in self._null_texts(numbers, series) if text not in DEFAULT_NULLS]:
             yield f"{' and '.join(codes)} is taken for a missing value."
         for name in series.sensor:
             if (
@@ -277,6 +315,13 @@ class _Suggester:
                 and name in sample.cells
             ):
                 yield f"{name} is taken for the name of the sensor."
+        if numbers.drop_flags:
+            yield "The flags after the numbers are dropped, also those that mark a value as wrong."
+        if series.unit and sample.varies(series.unit) and not sample.determines(series.labels, series.unit):
+            yield (
+                f"{series.unit} changes within a series, and tables do not convert units. "
+                f"To keep them apart, add {series.unit} to the columns of {METRIC if series.metric else SENSOR_ID}."
+            )
         used = {*time.columns, *series.sensor, *series.metric, *series.measures, series.unit}
         omitted = [name for name in sample.cells if name not in used and name not in ("site", "sequence", UNIT)]
         for name in omitted:

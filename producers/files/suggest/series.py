@@ -35,6 +35,11 @@ class SeriesChoice:
     condition: str = ""
 
     @property
+    def labels(self) -> tuple[str, ...]:
+        """The columns that name a series."""
+        return (*self.sensor, *self.metric)
+
+    @property
     def has_nameless_measure(self) -> bool:
         """Whether there is one measure, whose column does not say what is measured."""
         return len(self.measures) == 1 and _is_nameless(self.measures[0])
@@ -184,10 +189,10 @@ def _with_unexplained_labels(
     unused = [
         n
         for n in labels
-        if n not in (*choice.sensor, *choice.metric)
+        if n not in choice.labels
         and (sample.repeats(n) or (lacks_metric and len(sample.values(n)) < FEW_ROWS))
         and not has_name(n, names.LINE_NUMBER)
-        and not sample.determines([*choice.sensor, *choice.metric], n)
+        and not sample.determines(choice.labels, n)
         and (not has_name(n, names.ATTRIBUTE) or words_of(n) in ("type", "kind"))
         and not set(map(str.lower, sample.values(n))) <= {"true", "false", "yes", "no", "on", "off"}
     ]

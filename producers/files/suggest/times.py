@@ -5,7 +5,6 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, tzinfo
 from itertools import islice
-from zoneinfo import available_timezones
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -22,6 +21,7 @@ from fluvial.producers.convert.time_formats import (
 )
 from fluvial.producers.convert.times import NO_ZONE, TimeRules, times_from_text
 from fluvial.producers.files import column_names as names
+from fluvial.producers.files.clocks import ZONE_NAME, find_clock, zones_in
 from fluvial.producers.files.column_names import CLOCK_NAME, TIME_NAME, has_name, words_of
 from fluvial.producers.files.derived_columns import TIME
 from fluvial.producers.files.events import join_times
@@ -32,11 +32,8 @@ from fluvial.producers.files.suggest.sample import Sample
 # Stands in a command for a zone that only the user knows.
 UNKNOWN_ZONE = "ZONE"
 MAX_SEARCHED_CHUNKS = 16
-_OFFSET = re.compile(r"(?:GMT|UTC) ?([+-]\d\d?(?::?\d\d)?)\b")
-_ZONE_NAME = re.compile(r"\b[A-Z][a-z]+(?:/[A-Z][A-Za-z_-]+)+")
-_ZONE_CELL = re.compile(rf"{_ZONE_NAME.pattern}|[A-Z]{{2,4}}T|UTC|(UTC|GMT)?[+-]\d\d?(:?\d\d)?")
+_ZONE_CELL = re.compile(rf"{ZONE_NAME.pattern}|[A-Z]{{2,4}}T|UTC|(UTC|GMT)?[+-]\d\d?(:?\d\d)?")
 _UTC_NAME = re.compile(r"(?<![a-z])(utc|gmt)(?![a-z])", re.IGNORECASE)
-_LOCAL_NAME = re.compile(r"lo[ck]al|ortszeit|\b(lst|lt|me[s]?z|ce[s]?t|[ecmp][sd]t)\b", re.IGNORECASE)
 _DATE_PARTS = (
     re.compile("year|yr|yyyy|yy|jahr|année|año|anno|年"),
     re.compile("month|mo|mon|mm|monat|mois|mes|mese|月"),
@@ -66,7 +63,13 @@ class TimeChoice:
 
 def find_time_columns(sample: Sample, time_format: str) -> dict[tuple[str, ...], list[str]]:
     """Return the columns and groups of columns that hold times, each with the formats that fit."""
-    formats = {columns: _formats(sample, columns, time_format) for columns in _candidates(sample)}
+    formats = {}
+    # Without such a column, the afternoon would be twelve hours early.
+    half_days = [n for n in sample.cells if _most([cell.upper() in ("AM", "PM") for cell in sample.values(n)])][:1]
+    for columns in _candidates(sample):
+        if half_days and _formats(sample, (*columns, *half_days), time_format):
+            columns = (*columns, *half_days)
+        formats[columns] = _formats(sample, columns, time_format)
     return {columns: fitting for columns, fitting in formats.items() if fitting}
 
 
@@ -110,8 +113,14 @@ def choose_times(
             texts = _texts(sample, columns).drop_null()
             if _are_dates(texts.to_pylist()) and len(texts.unique()) < len(texts):
                 choice = replace(choice, assumption=f"The times in {columns[0]} are only dates.")
-            choices.append(choice if zone else _with_zone(choice, sample, sources[0]))
+            choices.append(choice if zone else _with_zone(choice, sample, sources))
     return choices
+
+
+def sort_by_time(sample: Sample, time: TimeChoice) -> list[int]:
+    """Return the rows of a sample in the order of their times."""
+    instants, _ = _parse(_texts(sample, time.columns), time.time_format)
+    return sorted(range(len(instants)), key=instants.__getitem__)
 
 
 def _candidates(sample: Sample) -> Iterator[tuple[str, ...]]:
@@ -228,7 +237,7 @@ def _narrow_formats(formats: list[str], columns: tuple[str, ...], sources: Seque
     return formats if differ else formats[:1]
 
 
-def _with_zone(choice: TimeChoice, sample: Sample, source: SourceFile) -> TimeChoice:
+def _with_zone(choice: TimeChoice, sample: Sample, sources: Sequence[SourceFile]) -> TimeChoice:
     """Add the zone of local times: from their column's name, from another column, or from the text above the table."""
     texts = _texts(sample, choice.columns).drop_null()
     if not _is_local(texts, choice.time_format):
@@ -237,11 +246,10 @@ def _with_zone(choice: TimeChoice, sample: Sample, source: SourceFile) -> TimeCh
     def assume(zone: str, sentence: str) -> TimeChoice:
         return replace(choice, zone=zone, assumption=f"{choice.assumption} {sentence}".strip())
 
+    clock = find_clock(sources, choice.columns)
     title = " ".join(choice.columns)
-    if zones := _zones_in(title):
-        return replace(choice, zone=zones[0])
-    if _UTC_NAME.search(title):
-        return replace(choice, zone="UTC")
+    if clock is not None and clock.zone is not None and (zones_in(title) or _UTC_NAME.search(title)):
+        return replace(choice, zone=clock.zone)
     zone_columns = [
         n
         for n in sample.cells
@@ -254,20 +262,16 @@ def _with_zone(choice: TimeChoice, sample: Sample, source: SourceFile) -> TimeCh
         joined = _texts(sample, (*choice.columns, name)).drop_null()
         if _count_valid(joined, choice.time_format) == len(texts) and not _is_local(joined, choice.time_format):
             return replace(choice, columns=(*choice.columns, name))
-    beginning = source.file.beginning(1 << 12).replace(b"\0", b"").decode(errors="replace").replace("\\/", "/")
-    if len(zones := _zones_in(" ".join([beginning, *(sample.values(n)[0] for n in zone_columns)]))) == 1:
+    named_zones = zones_in(" ".join(sample.values(n)[0] for n in zone_columns))
+    if clock is not None and (clock.zone or clock.is_fixed or not named_zones):
+        return assume(clock.zone or UNKNOWN_ZONE, clock.advice + ("" if clock.zone else f" Replace {UNKNOWN_ZONE}."))
+    beginning = sources[0].file.beginning(1 << 12).replace(b"\0", b"").decode(errors="replace").replace("\\/", "/")
+    if len(zones := zones_in(" ".join([beginning, *(sample.values(n)[0] for n in zone_columns)]))) == 1:
         return assume(zones[0], f"The times have no zone, but the file mentions {zones[0]}.")
-    if zones or zone_columns or _LOCAL_NAME.search(title):
+    if zones or zone_columns:
         return assume(
             UNKNOWN_ZONE, f"The times are local: replace {UNKNOWN_ZONE} with their zone, such as Europe/Berlin."
         )
     return assume(
         "UTC", "The times have no zone. If they are local, replace UTC with their zone, such as Europe/Berlin."
     )
-
-
-def _zones_in(text: str) -> list[str]:
-    """Return the zones that a text mentions: their names or, if it has none, UTC offsets."""
-    candidates = dict.fromkeys(_ZONE_NAME.findall(text))
-    known = available_timezones() if candidates else set()
-    return [name for name in candidates if name in known] or list(dict.fromkeys(_OFFSET.findall(text)))

@@ -95,8 +95,21 @@ def import_(
             help="Read each of these columns as a row, with its name in @time and its cell in @value.",
         ),
     ] = None,
+    sensor_columns: Annotated[
+        str | None,
+        typer.Option(
+            metavar="A,B",
+            help="Read the columns that begin or end with each of these names as a row, with the name in @sensor.",
+        ),
+    ] = None,
+    drop_flags: Annotated[
+        bool, typer.Option("--drop-flags", help="Remove quality flags after numbers: 10132,1 is 10132.")
+    ] = False,
+    repair_text: Annotated[
+        bool, typer.Option("--repair-text", help="Repair texts that were encoded as UTF-8 twice.")
+    ] = False,
     kind: Annotated[
-        Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html"] | None,
+        Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"] | None,
         typer.Option("--format", help="File format. [default: detected]"),
     ] = None,
     member: Annotated[
@@ -168,6 +181,8 @@ def import_(
 
     if delimiter is not None and len(delimiter.encode()) != 1:
         raise typer.BadParameter("one character", param_hint="--delimiter")
+    if drop_flags and decimal == ",":
+        raise typer.BadParameter("it would remove the decimals of --decimal ,", param_hint="--drop-flags")
     warn_without_effect({"--no-backfill": not backfill}, "because workers repair the windows of late events")
     settings = load_settings()
     catalog = load_catalog(settings)
@@ -180,10 +195,22 @@ def import_(
             None if timezone is None else parse_zone_option(timezone), time_unit, check_format(time_format)
         ),
         decimal=decimal,
+        drop_flags=drop_flags,
+        repair_text=repair_text,
     )
     if encoding is not None:
         encoding = check_encoding(encoding)
-    options = ReadOptions(kind, delimiter, encoding, header_line, sheet, decimal, tuple(explode or ()), time_columns)
+    options = ReadOptions(
+        kind,
+        delimiter,
+        encoding,
+        header_line,
+        sheet,
+        decimal,
+        tuple(explode or ()),
+        time_columns,
+        sensor_columns=sensor_columns,
+    )
     inputs = input_files(files, member)
     sources = open_sources(inputs, options)
     print_findings(sources)

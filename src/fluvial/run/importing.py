@@ -23,6 +23,7 @@ from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys
 from fluvial.producers.event_topics import EventTopic, event_fields
 from fluvial.producers.files.checks import DataCheck, check_beginnings, check_ordered_files
 from fluvial.producers.files.conflicts import SharedTimes
+from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
@@ -55,7 +56,7 @@ class ImportSummary:
     """The result of an import, in which every event and tick is acknowledged, or of a dry run.
 
     ``pseudonyms`` are the fields that are replaced. ``series`` is only known after a dry run. ``notes`` are about lines that
-    share sensor, metric and time.
+    share an identity, and about damaged texts.
     """
 
     files: Sequence[FileSummary]
@@ -73,7 +74,7 @@ class ImportSummary:
 
 def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[SourceFile]) -> ImportPlan:
     """Validate a request against the topic's event and the files; see `plan_import`."""
-    return plan_import(request, event_fields(into.schema), into.key, into.not_empty, sources)
+    return plan_import(request, event_fields(into.schema), into.key, into.not_empty, sources).with_labels(into.labels)
 
 
 def rejected_path(file: InputFile, directory: Path | None) -> Path:
@@ -114,6 +115,7 @@ async def import_files(
                 hint="import the files separately, or their folder",
             )
     check_beginnings(sources, plan)
+    event_notes = EventNotes(plan, into.identities)
     check_private_fields(settings.gateway, catalog, into.topic)
     privacy = topic_privacy_rules(settings.gateway, into.topic, into.schema, settings.gateway.pseudonyms)
     partitions = partition_counts(settings.kafka, {into.topic})[into.topic]
@@ -131,7 +133,13 @@ async def import_files(
         with _sorting(into, in_order) as order:
             check = DataCheck(sources, plan) if in_order is None else None
             importer = Importer(
-                publisher, into.topic, preparation, into.event_time if completing else None, order=order, check=check
+                publisher,
+                into.topic,
+                preparation,
+                into.event_time if completing else None,
+                order=order,
+                check=check,
+                notes=event_notes,
             )
             files = [
                 await importer.import_file(source, RejectedFile(path), report)
@@ -143,9 +151,8 @@ async def import_files(
         if completing:
             keys, latest = importer.latest.result()
             ticks = await importer.complete(completion_ticks(keys, latest, into.topic, completing, partitions, clock()))
-    return ImportSummary(
-        files, ticks, time.monotonic() - started, privacy.pseudonyms, notes=shared.notes if shared else ()
-    )
+    notes = [*(shared.notes if shared else ()), *event_notes.finish()]
+    return ImportSummary(files, ticks, time.monotonic() - started, privacy.pseudonyms, notes=notes)
 
 
 async def dry_run(
@@ -173,12 +180,13 @@ async def dry_run(
     encoder = Encoder(into.schema, NO_SCHEMA_ID)
     preparation = EventEncoder(plan, encoder, privacy=privacy, check=worker_check)
     check_beginnings(sources, plan)
+    event_notes = EventNotes(plan, into.identities)
     in_order = _check_if_ordered(into, plan, sources, completing)
     series = SeriesCounter(into.key, into.event_time)
     check = DataCheck(sources, plan) if in_order is None else None
-    files = [dry_run_file(source, preparation, report, series, check) for source in sources]
+    files = [dry_run_file(source, preparation, report, series, check, event_notes) for source in sources]
     shared = check.finish() if check else in_order
-    notes = shared.notes if shared else ()
+    notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     return ImportSummary(files, 0, time.monotonic() - started, privacy.pseudonyms, series.result(), notes)
 
 

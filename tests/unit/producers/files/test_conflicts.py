@@ -129,3 +129,9 @@ def test_preview_omits_events_that_are_rejected(command: ImportCommand) -> None:
     assert "2090" not in preview
     assert "ahead of Kafka's clock: 2090-01-01T00:00:00.000Z" in summary
     assert 'epoch number: "noon\\u001b"' in summary
+
+
+def test_different_readings_with_one_sequence_are_reported_as_dropped(command: ImportCommand) -> None:
+    Path("f.csv").write_text(f"time,sequence,t\n{T0},7,1\n{T0},7,2\n")
+    command.events("f.csv", *ONE_SENSOR)
+    assert "the second is dropped as a duplicate" in command.output

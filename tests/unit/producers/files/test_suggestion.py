@@ -226,3 +226,47 @@ def test_example_of_the_manual_prints_what_it_shows(command: ImportCommand) -> N
     assert shlex.split(typed)[1:] == shlex.split(suggested)
     command.events(*shlex.split(typed)[4:])
     assert set(printed) - {"…"} <= set(command.output.splitlines())
+
+
+@pytest.mark.parametrize(
+    ("column", "labels", "distance"),
+    [("channel", "123", 0), ("channel", "ABC", 9), ("model", "XYZ", 0), ("k", "123", 9), ("type", "xyz", 9)],
+)
+def test_sensors_that_send_in_turn_are_not_merged(
+    command: ImportCommand, column: str, labels: str, distance: int
+) -> None:
+    lines = [f"{1_714_557_600 + i},d,{labels[i % 3]},{i % 3 * distance}.{i},{40 + i}\n" for i in range(6)]
+    Path("f.csv").write_text(f"time,device,{column},t,h\n" + "".join(lines))
+    divided, _ = command.suggestions("f.csv")
+    assert {r[:2] for r in command.readings(*divided)} == {
+        (f"d-{label}", metric) for label in labels for metric in "th"
+    }
+
+
+def test_states_and_related_measures_do_not_divide_a_series(command: ImportCommand) -> None:
+    lines = [f"{1_714_557_600 + i},d,{i // 10 % 2},{i // 10 % 2 * 50}.{i},{i % 3},{i % 3 * 2}\n" for i in range(50)]
+    Path("f.csv").write_text("time,device,valve,flow,knots,kmh\n" + "".join(lines))
+    assert len(command.suggestions("f.csv")) == 1
+
+
+def test_unit_that_changes_within_a_series_is_reported(command: ImportCommand) -> None:
+    Path("f.csv").write_text(f"time,t,unit\n{T0},21,C\n{T1},70,F\n")
+    assert "unit changes within a series" in command.error("f.csv").hint
+
+
+@pytest.mark.parametrize(
+    ("cells", "values"),
+    [
+        (("10132,1", "10128,5", "99999,9"), [10132, 10128]),
+        (("+0056,1", "-0011,1", "+9999,9"), [56, -11]),
+        (("56,1", "58,1", "61,1"), [56, 58, 61]),
+        (("5.5,A", "5.6,A", "5.7,E"), [5.5, 5.6, 5.7]),
+    ],
+)
+def test_quality_flags_are_not_taken_for_decimals(
+    command: ImportCommand, cells: tuple[str, ...], values: list[float]
+) -> None:
+    Path("f.csv").write_text(
+        "time,p\n" + "".join(f'{at},"{cell}"\n' for at, cell in zip((T0, T1, T2), cells, strict=True))
+    )
+    assert [value for *_, value in command.readings(*command.suggestions("f.csv")[0])] == values

@@ -1,0 +1,59 @@
+"""Texts that were encoded twice: a program read UTF-8 as Latin-1 or cp1252, and saved "München" as "MÃ¼nchen"."""
+
+import re
+from itertools import islice
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import Column, Spans, StringLists
+from fluvial.producers.convert.values import MIXED, mixed_array, mixed_values
+
+_CP1252_TO_LATIN1 = {ord(char): byte for byte in range(0x80, 0xA0) for char in bytes([byte]).decode("cp1252", "ignore")}
+# A character of a common script. Other pairs are valid UTF-8 by chance, as at the end of "groß“".
+_ENCODED_CHARACTER = re.compile(r"[Â-ÅÈÌÎ-Ñ×-Û][\x80-\xbf]|[à-ô][\x80-\xbf]{2}")
+# The beginning of such a character, encoded again. It is searched in whole buffers, so correct texts cost little.
+_SUSPECT_BYTES = re.compile(rb"\xc3[\x82-\x9b\xa0-\xb4][\xc2\xc5\xc6\xcb\xe2]")
+MAX_SUSPECTS = 100
+
+
+def repair_text(text: str) -> str:
+    """Return the original of a text that was encoded twice or more often. Other texts stay as they are."""
+    # The second byte of "à" looks like a no-break space, which is trimmed from the ends of cells.
+    latin1 = re.sub(r"(?<=[a-z])Ã$", "Ã\xa0", text).translate(_CP1252_TO_LATIN1)
+    if not _ENCODED_CHARACTER.search(latin1):
+        return text
+    try:
+        return repair_text(latin1.encode("latin-1").decode())
+    except UnicodeError:
+        return text
+
+
+def repair_cells(cells: pa.Array) -> pa.Array:
+    """Apply `repair_text` to all texts of an array, also in lists."""
+    if cells.type == MIXED:
+        return mixed_array(_repair_value(mixed_values(cells)))
+    return pa.array(_repair_value(cells.to_pylist()), cells.type)
+
+
+def _repair_value(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_repair_value(item) for item in value]
+    if isinstance(value, bytes):
+        return repair_text(value.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+    return repair_text(value) if isinstance(value, str) else value
+
+
+def find_mojibake(column: Column) -> str | None:
+    """Return a word of a column that `repair_text` would change, or None."""
+    texts = column.items if isinstance(column, StringLists) else column
+    if not isinstance(texts, Spans) or texts.buffer.max(initial=0) < 0x80:
+        return None
+    ends = texts.start + texts.length
+    for suspect in islice(_SUSPECT_BYTES.finditer(texts.buffer.tobytes()), MAX_SUSPECTS):
+        for row in np.flatnonzero((texts.start <= suspect.start()) & (suspect.start() < ends))[:1].tolist():
+            text = (texts.bytes_at(row) or b"").decode(errors="replace")
+            if repair_text(text) != text:
+                return next(word for word in text.split(" ") if repair_text(word) != word)
+    return None

@@ -1,0 +1,103 @@
+"""Notes about valid events that the tables will not show as the user expects: duplicates, and texts that were encoded twice.
+
+Neither stops an import. An export can have several versions of a post, and a post can quote a damaged text.
+"""
+
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from fluvial.columnar.records import I64, is_null
+from fluvial.engine.hashing import hash_spans
+from fluvial.producers.convert.mojibake import find_mojibake, repair_text
+from fluvial.producers.event_topics import EventIdentity
+from fluvial.producers.files.conflicts import describe_lines, hash_columns, identity_fields
+from fluvial.producers.files.events import EncodedEvents
+from fluvial.producers.files.import_plan import ImportPlan
+
+# 56 MB per identity. Beyond that, a part of all hash values is kept, so that equal ones stay together.
+MAX_EVENTS = 1 << 21
+_ENTRY = np.dtype([("identity", np.uint64), ("content", np.uint64), ("file", np.int32), ("line", np.int64)])
+
+
+class EventNotes:
+    """Observes all events of an import."""
+
+    def __init__(self, plan: ImportPlan, identities: Sequence[EventIdentity]) -> None:
+        # `ConflictFinder` compares readings.
+        self._finders = [] if identity_fields(plan) else [_DuplicateFinder(identity) for identity in identities]
+        self._file_numbers: dict[Path, int] = {}
+        self._text_note = ""
+
+    def add(self, path: Path, lines: I64, events: EncodedEvents) -> None:
+        """Add the events of a chunk. ``lines`` has the line number of each of its rows."""
+        file_number = self._file_numbers.setdefault(path, len(self._file_numbers))
+        for finder in self._finders:
+            finder.add(file_number, lines[events.accepted.row], events)
+        for name, column in events.accepted.columns.items():
+            if not self._text_note and (word := find_mojibake(column)):
+                self._text_note = (
+                    f"{path}: {name} seems to be encoded twice. "
+                    f"To import {word[:60]!r} as {repair_text(word)[:60]!r}, add --repair-text"
+                )
+
+    def finish(self) -> list[str]:
+        """Return the notes. Lines that are duplicates by several identities are reported once."""
+        notes_by_lines: dict[str, str] = {}
+        for finder in self._finders:
+            for where, note in finder.describe(list(self._file_numbers)):
+                notes_by_lines.setdefault(where, f"{where}: {note}")
+        return list(filter(None, [*notes_by_lines.values(), self._text_note]))
+
+
+class _DuplicateFinder:
+    """Keeps a hash of the identity and of the content of each event."""
+
+    def __init__(self, identity: EventIdentity) -> None:
+        self._identity = identity
+        self._parts = [np.zeros(0, _ENTRY)]
+        # One of this many identities is kept.
+        self._sampling = 1
+
+    def add(self, file_number: int, lines: I64, events: EncodedEvents) -> None:
+        entries = np.zeros(len(events), _ENTRY)
+        entries["content"] = hash_spans(events.values)
+        entries["file"] = file_number
+        entries["line"] = lines
+        scope = [events.columns[name] for name in sorted(self._identity.scope)]
+        has_identity = np.zeros(len(events), np.bool_)
+        for position, name in enumerate(self._identity.choices):
+            decides = ~has_identity & ~is_null(events.columns[name])
+            entries["identity"][decides] = hash_columns([*scope, events.columns[name]])[decides] + np.uint64(position)
+            has_identity |= decides
+        self._parts.append(entries[has_identity & (entries["identity"] % self._sampling == 0)])
+        if sum(map(len, self._parts)) > MAX_EVENTS:
+            self._thin_out()
+
+    def _thin_out(self) -> None:
+        entries = np.concatenate(self._parts)
+        if len(np.unique(entries["identity"])) > MAX_EVENTS // 2:
+            self._sampling *= 2
+            self._parts = [entries[entries["identity"] % self._sampling == 0]]
+        else:  # most events are duplicates, and sampling could miss their few identities
+            self._parts = [np.sort(entries, order="identity")[: MAX_EVENTS // 2]]
+
+    def describe(self, paths: Sequence[Path]) -> Iterator[tuple[str, str]]:
+        """Yield two lines and a note about different events with one identity, then the same about equal events."""
+        entries = np.concatenate(self._parts)
+        entries = entries[np.argsort(entries["identity"], kind="stable")]
+        repeats = np.flatnonzero(entries["identity"][1:] == entries["identity"][:-1])
+        differs = entries["content"][repeats] != entries["content"][repeats + 1]
+        fields = " and ".join([*sorted(self._identity.scope), " or ".join(self._identity.choices)])
+        for kind, positions in (("different", repeats[differs]), ("equal", repeats[~differs])):
+            if not len(positions):
+                continue
+            position = positions[entries["line"][positions + 1].argmin()]
+            first, second = ((paths[entry["file"]], int(entry["line"])) for entry in entries[position : position + 2])
+            note = (
+                f"{kind} events have the same {fields}. A window counts the first one and drops the others as duplicates "
+                f"({len(positions):,} found). If they are separate events, fill {self._identity.choices[0]} from "
+                "columns that tell them apart, with --map or --hash"
+            )
+            yield describe_lines(first, second), note

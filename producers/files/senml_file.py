@@ -1,0 +1,108 @@
+"""Files with SenML packs in JSON. Records become the same readings as at the gateway, so history and live data match."""
+
+import json
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+
+from fluvial.producers.convert.time_parser import LATEST_EPOCH
+from fluvial.producers.convert.times import format_time
+from fluvial.producers.files.input_files import InputFile
+from fluvial.producers.files.json_file import MAX_LINE_BYTES
+from fluvial.producers.files.json_objects import split_objects
+from fluvial.producers.files.record_file import RecordBatch, truncated_batch
+from fluvial.producers.files.record_paths import Record
+from fluvial.producers.files.rejections import RejectedLine
+from fluvial.producers.files.text_files import BlockReader
+from fluvial.producers.gateway.senml import LABELS, RELATIVE_BELOW, SenmlError, parse_senml_records
+from fluvial.producers.gateway.validation import UnparsedEvent
+
+_BASE_FIELDS = frozenset(name for label, name in LABELS.items() if label < 0)
+
+
+def is_senml(beginning: bytes) -> bool:
+    """Whether a JSON text begins with a SenML record: it has a base name or time, or only SenML's fields."""
+    try:
+        record, _ = json.JSONDecoder().raw_decode(beginning.decode(errors="replace").lstrip("[ \t\r\n"))
+    except (ValueError, RecursionError):
+        return False
+    if not isinstance(record, dict) or any(isinstance(value, list | dict) for value in record.values()):
+        return False
+    seconds = record.get("bt", record.get("t", 0))
+    if not isinstance(seconds, int | float) or seconds > LATEST_EPOCH:
+        return False
+    if not record.keys() <= set(LABELS.values()):
+        return record.keys() >= {"bn", "bt"}
+    return bool(record.keys() & _BASE_FIELDS) or (isinstance(record.get("n"), str) and seconds >= RELATIVE_BELOW)
+
+
+def read_senml(file: InputFile, encoding: str | None, size: int) -> Iterator[RecordBatch]:
+    """Yield the records with a value, each with its own fields and those of a sensor reading."""
+    blocks = BlockReader(file, size, encoding)
+    parser = _PackParser()
+    for block in blocks:
+        batch = parser.parse(block, blocks.position)
+        if batch.records or batch.rejected:
+            yield batch
+        if len(parser.rest) > MAX_LINE_BYTES:
+            break
+    if blocks.damage or parser.rest:
+        yield truncated_batch(parser.line, blocks.damage or "not JSON: a record does not end", blocks.position)
+
+
+class _PackParser:
+    """Carries base values from block to block, up to the end of their pack. ``rest`` is unparsed, and begins in ``line``."""
+
+    def __init__(self) -> None:
+        self.rest = b""
+        self.line = 1
+        self._base: dict[str, Any] = {}
+
+    def parse(self, block: bytes, position: int) -> RecordBatch:
+        data = self.rest + block
+        starts, ends, line_offsets, parsed_bytes, parsed_lines = split_objects(np.frombuffer(data, np.uint8), False)
+        records = []
+        lines = []
+        texts = []
+        rejected = []
+        previous_end = 0
+        for start, end, line in zip(starts.tolist(), ends.tolist(), (line_offsets + self.line).tolist(), strict=True):
+            self._skip(data[previous_end:start])
+            previous_end = end
+            text = data[start:end].decode(errors="backslashreplace")
+            try:
+                record = self._resolve(data[start:end])
+            except SenmlError as error:
+                rejected.append(RejectedLine(line, str(error), text))
+                continue
+            if record is not None:
+                records.append(record)
+                lines.append(line)
+                texts.append(text)
+        self._skip(data[previous_end:parsed_bytes])
+        self.rest = data[parsed_bytes:]
+        self.line += parsed_lines
+        return RecordBatch(records, lines, texts.__getitem__, rejected, position)
+
+    def _skip(self, between_records: bytes) -> None:
+        if b"[" in between_records:
+            self._base = {}
+
+    def _resolve(self, text: bytes) -> Record | None:
+        """Return a record with its reading, or None if it has only base values."""
+        try:
+            record = json.loads(text)
+        except (ValueError, RecursionError):
+            self._base = {}  # the record may have changed them
+            raise SenmlError("not JSON") from None
+        reading = dict(parse_senml_records([self._base, record], now_ms=0)).get(1)
+        if isinstance(record, dict):
+            self._base |= {name: record[name] for name in record.keys() & _BASE_FIELDS}
+        if reading is None:
+            return None
+        if isinstance(reading, UnparsedEvent):
+            raise SenmlError(reading.reason)
+        if reading["event_time"] < RELATIVE_BELOW * 1_000:
+            raise SenmlError("SenML: the time is relative to when the pack was sent; add that time as bt")
+        return {**record, **reading, "event_time": format_time(reading["event_time"], 1_000)}

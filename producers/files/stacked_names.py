@@ -1,0 +1,63 @@
+"""Column names in several rows, as pivot tables and merged cells give them.
+
+        ,hall,    ,cellar,
+    time,temp,hum ,temp  ,hum      →  time, hall temp, hall hum, cellar temp, cellar hum
+
+Titles, metadata and units stand in the same places. So rows only count as names if one row does not suffice, or if their
+shape shows it.
+"""
+
+from collections.abc import Sequence
+from itertools import accumulate
+
+from fluvial.producers.convert.units import known_unit
+from fluvial.producers.files.column_names import QUANTITY_NAME
+
+Row = Sequence[str]
+
+
+def find_name_rows(rows: Sequence[Row], header: int, measures: Sequence[int]) -> dict[int, list[str]]:
+    """Return the rows that together name the measures, by position and with merged cells filled; none if one row does.
+
+    ``rows`` are those above the data, of which ``header`` is the most likely single row of names. ``measures`` are the
+    columns to name.
+    """
+    cells = [[row[column] for column in measures] for row in rows]
+    # pandas writes the name of the time column in a row of its own.
+    has_index_row = any(rows[-1]) and not any(cells[-1])
+    below = [i for i in range(header + 1, len(rows)) if any(cells[i]) and not _are_units(cells[i])]
+    if not has_index_row and any(cell.lstrip("-")[:1].isdecimal() for i in below for cell in cells[i]):
+        return {}
+    names_quantities_below = not _names_quantities(cells[header]) and any(_names_quantities(cells[i]) for i in below)
+    is_complete = bool(rows[header][0]) and _are_unique([cells[header]])
+    positions = [header] if is_complete and not has_index_row and not names_quantities_below else [header, *below]
+    for i in reversed(range(header)):
+        is_needed = not _are_unique(_fill_merged([cells[position] for position in positions]))
+        is_title = sum(map(bool, cells[i])) < 2 and not has_index_row
+        if not cells[i][0] or is_title or _are_units(cells[i]) or (rows[i][0] and not is_needed):
+            break
+        positions.insert(0, i)
+    levels = _fill_merged([cells[position] for position in positions])
+    return dict(zip(positions, levels, strict=True)) if len(levels) > 1 and _are_unique(levels) else {}
+
+
+def _are_units(cells: Row) -> bool:
+    # Next to B, the letters A and C are names.
+    return "B" not in cells and 2 * sum(bool(known_unit(cell)) for cell in cells) > sum(map(bool, cells))
+
+
+def _names_quantities(cells: Row) -> bool:
+    return any(map(QUANTITY_NAME.search, cells))
+
+
+def _are_unique(levels: Sequence[Row]) -> bool:
+    names = list(zip(*levels, strict=True))
+    return all(map(any, names)) and len(set(names)) == len(names)
+
+
+def _fill_merged(levels: Sequence[list[str]]) -> list[list[str]]:
+    """Repeat each name in the empty cells to its right, except in the last row."""
+    # Long names that are only wrapped have the same words in both rows: "Temp Out", "Hi Temp".
+    if set(filter(None, levels[0])) & set(levels[-1]):
+        return list(levels)
+    return [*(list(accumulate(level, lambda left, cell: cell or left)) for level in levels[:-1]), levels[-1]]
