@@ -3,6 +3,7 @@
 import re
 from itertools import islice
 from typing import Any
+from unicodedata import normalize
 
 import numpy as np
 import pyarrow as pa
@@ -20,14 +21,19 @@ MAX_SUSPECTS = 100
 
 def repair_text(text: str) -> str:
     """Return the original of a text that was encoded twice or more often. Other texts stay as they are."""
+    # Word by word, since an edited text can have correct ones, too.
+    return text if text.isascii() else " ".join(map(_repair_word, text.split(" ")))
+
+
+def _repair_word(word: str) -> str:
     # The second byte of "à" looks like a no-break space, which is trimmed from the ends of cells.
-    latin1 = re.sub(r"(?<=[a-z])Ã$", "Ã\xa0", text).translate(_CP1252_TO_LATIN1)
+    latin1 = re.sub(r"(?<=[a-z])Ã$", "Ã\xa0", normalize("NFC", word)).translate(_CP1252_TO_LATIN1)
     if not _ENCODED_CHARACTER.search(latin1):
-        return text
+        return word
     try:
-        return repair_text(latin1.encode("latin-1").decode())
+        return _repair_word(latin1.encode("latin-1").decode())
     except UnicodeError:
-        return text
+        return word
 
 
 def repair_cells(cells: pa.Array) -> pa.Array:
@@ -54,6 +60,7 @@ def find_mojibake(column: Column) -> str | None:
     for suspect in islice(_SUSPECT_BYTES.finditer(texts.buffer.tobytes()), MAX_SUSPECTS):
         for row in np.flatnonzero((texts.start <= suspect.start()) & (suspect.start() < ends))[:1].tolist():
             text = (texts.bytes_at(row) or b"").decode(errors="replace")
-            if repair_text(text) != text:
-                return next(word for word in text.split(" ") if repair_text(word) != word)
+            for word in text.split(" "):
+                if _repair_word(word) != word:
+                    return word
     return None

@@ -164,7 +164,8 @@ def _with_stacked_names(layout: CsvLayout, reading: _Reading, top: int, expected
     nearby_rows = rows[max(header - 1, 0) : first_data]
     measures = list(dropwhile(lambda i: sum(bool(row[i]) for row in nearby_rows) < 2, untimed))
     name_rows = find_name_rows(rows[:first_data], header, measures) if measures else {}
-    if not name_rows:
+    # A repeated name outside of all groups shows that these do not begin at their names.
+    if not name_rows or any(rows[header][i] in layout.repeated for i in untimed if i not in measures):
         return layout
     names = list(layout.header)
     for column in set(named) - set(measures):

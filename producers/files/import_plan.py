@@ -322,6 +322,7 @@ def _check_columns(columns: Sequence[str], sources: Sequence[SourceFile], option
     for s in sources:
         missing = s.missing(list(dict.fromkeys(columns)))
         if missing:
+            _check_readable(s)
             raise ImportFileError(
                 f"{option}: {s.file.path} has no column {missing[0]}",
                 hint=_unknown_name(missing[0], s.available(), "columns are"),

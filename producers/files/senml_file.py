@@ -29,11 +29,13 @@ def is_senml(beginning: bytes) -> bool:
         return False
     if not isinstance(record, dict) or any(isinstance(value, list | dict) for value in record.values()):
         return False
+    if record.keys() >= {"bn", "bt"}:
+        return True
     seconds = record.get("bt", record.get("t", 0))
     if not isinstance(seconds, int | float) or seconds > LATEST_EPOCH:
         return False
     if not record.keys() <= set(LABELS.values()):
-        return record.keys() >= {"bn", "bt"}
+        return False
     return bool(record.keys() & _BASE_FIELDS) or (isinstance(record.get("n"), str) and seconds >= RELATIVE_BELOW)
 
 

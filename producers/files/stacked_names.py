@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 
 from fluvial.producers.convert.units import known_unit
-from fluvial.producers.files.column_names import QUANTITY_NAME
+from fluvial.producers.files.column_names import QUANTITY_NAME, names_sensor
 
 Row = Sequence[str]
 
@@ -28,17 +28,26 @@ def find_name_rows(rows: Sequence[Row], header: int, measures: Sequence[int]) ->
     below = [i for i in range(header + 1, len(rows)) if any(cells[i]) and not _are_units(cells[i])]
     if not has_index_row and any(cell.lstrip("-")[:1].isdecimal() for i in below for cell in cells[i]):
         return {}
-    names_quantities_below = not _names_quantities(cells[header]) and any(_names_quantities(cells[i]) for i in below)
+    # Descriptions below the names also mention quantities, but differ from column to column.
+    repeats_quantities = any(_names_quantities(cells[i]) and not _are_unique([cells[i]]) for i in below)
+    names_quantities_below = repeats_quantities and not _names_quantities(cells[header])
     is_complete = bool(rows[header][0]) and _are_unique([cells[header]])
     positions = [header] if is_complete and not has_index_row and not names_quantities_below else [header, *below]
     for i in reversed(range(header)):
         is_needed = not _are_unique(_fill_merged([cells[position] for position in positions]))
+        has_groups = not rows[i][0] or (names_sensor(rows[i][0]) and _has_groups(cells[i]))
         is_title = sum(map(bool, cells[i])) < 2 and not has_index_row
-        if not cells[i][0] or is_title or _are_units(cells[i]) or (rows[i][0] and not is_needed):
+        if not cells[i][0] or is_title or _are_units(cells[i]) or not (is_needed or has_groups):
             break
         positions.insert(0, i)
     levels = _fill_merged([cells[position] for position in positions])
     return dict(zip(positions, levels, strict=True)) if len(levels) > 1 and _are_unique(levels) else {}
+
+
+def _has_groups(cells: Row) -> bool:
+    """Whether a name spans several columns. Empty cells at the end do not count: metadata has them too."""
+    last = max((i for i, cell in enumerate(cells) if cell), default=0)
+    return not _are_unique([cells[: last + 1]])
 
 
 def _are_units(cells: Row) -> bool:

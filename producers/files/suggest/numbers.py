@@ -36,7 +36,10 @@ def choose_numbers(sample: Sample, columns: Sequence[str], request: ImportReques
     choices = _choose_separators(sample, columns, request.decimal)
     matches = {name: [re.match(FLAGGED_NUMBER, cell) for cell in sample.values(name)] for name in columns}
     flagged = {name: list(filter(None, cells)) for name, cells in matches.items() if cells and all(cells)}
-    if not request.drop_flags and (request.decimal or not flagged or not _may_have_flags(list(flagged.values()))):
+    # Both are offered if other columns have decimal points.
+    has_both_separators = {choice.decimal for choice in choices} == {None, ","}
+    is_doubtful = bool(flagged) and (has_both_separators or _may_have_flags(list(flagged.values())))
+    if not request.drop_flags and (request.decimal or not is_doubtful):
         return choices
     others = _choose_separators(sample, [name for name in columns if name not in flagged], request.decimal)[0]
     numeric = tuple(name for name in columns if name in flagged or name in others.columns)
@@ -111,7 +114,7 @@ def _choose_separators(sample: Sample, columns: Sequence[str], given: DecimalSep
 def missing_value_texts(sample: Sample, measures: Sequence[str], numbers: NumberChoice) -> tuple[str, ...]:
     """Return the values of --null if the measures have codes such as -999, with the usual texts that this replaces."""
     cells = {cell for name in measures for cell in sample.cells[name] if cell}
-    codes = set()
+    codes: set[str] = set()
     if numbers.drop_flags:
         cells = {re.sub(FLAGGED_NUMBER, r"\1", cell) for cell in cells}
         # Such files have numbers of a fixed width, and fill missing ones with nines.

@@ -67,9 +67,9 @@ def test_shared_identities_are_found_with_little_memory(
 )
 def test_text_that_was_encoded_twice_is_reported_and_repaired(posts: ImportCommand, word: str, encoding: str) -> None:
     damaged = word.encode().decode(encoding)
-    write_posts({"post_id": "0", "text": "groß“"}, {"text": damaged, "hashtags": [damaged]})
+    write_posts({"post_id": "0", "text": "groß“"}, {"text": f"é {damaged}", "hashtags": [damaged]})
     posts.events("f.json")
     assert f"as {word!r}, add --repair-text" in posts.output
     events = posts.events("f.json", "--repair-text")
-    assert [(event["text"], event["hashtags"]) for event in events] == [("groß“", []), (word, [word])]
+    assert [(event["text"], event["hashtags"]) for event in events] == [("groß“", []), (f"é {word}", [word])]
     assert "Note" not in posts.output

@@ -38,6 +38,9 @@ def test_one_row_names_the_sensors_and_one_the_metrics(command: ImportCommand, h
     [
         (",p,,q,\ntime,x,y,x,y", [{"p", "q"}, {"x", "y"}]),
         (",temp,temp,hum,hum\nid,101,102,101,102\ntime,,,,", [{"101", "102"}]),
+        ("sensor,p,p,q,q\ntime,temp,hum,co2,voc", [{"p", "q"}]),
+        ("time,Ta,U,P,N\n,air temperature,humidity,pressure,clouds", [{"f"}]),
+        (",,p,,q\ntime,temp,hum,temp,hum", [{"f"}]),
         (",A,,,B\ntime,temp,hum,co2,temp", [{"A", "B"}]),
         (",temp,temp,hum,hum\ntime,min,max,min,max", [{"f"}]),
         (",east,,west,\n,hall,,hall,\ntime,temp,hum,temp,hum", [{"east", "west"}, {"east hall", "west hall"}]),
