@@ -7,6 +7,7 @@ import pytest
 from cassandra import ConsistencyLevel
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import FallthroughRetryPolicy, RetryPolicy, TokenAwarePolicy
+from cassandra.protocol import ConfigurationException
 
 from fluvial.cassandra import CassandraError, connect, connected
 from fluvial.provision.tables import ensure_keyspace
@@ -90,3 +91,17 @@ def test_tables_of_other_keyspaces_are_only_loaded_when_they_are_used(cassandra:
         finally:
             for name in (other, own):
                 creating.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)
+
+
+def test_unknown_compaction_raises_the_error_after_which_another_is_tried(cassandra: CassandraSettings) -> None:
+    settings = with_changes(cassandra, keyspace=unique_keyspace("compaction"))
+    statement = (
+        f"CREATE TABLE {settings.keyspace}.t (k int PRIMARY KEY) WITH compaction = {{'class': 'FutureStrategy'}}"
+    )
+    with connected(settings, "write") as session:
+        ensure_keyspace(session, settings)
+        try:
+            with pytest.raises(ConfigurationException, match="FutureStrategy"):
+                session.execute(statement, timeout=60)
+        finally:
+            session.execute(f"DROP KEYSPACE {settings.keyspace}", timeout=60)
