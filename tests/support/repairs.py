@@ -65,11 +65,11 @@ class SteppedWorker(MemoryWorker):
             self.process()
 
     def wait(self, seconds: int) -> None:
-        """Let time pass. Each second, all partitions publish what is overdue, and then process and repair what they have got."""
+        """Let time pass. Each second, all partitions publish what is due, and then process and repair what they have got."""
         for _ in range(seconds):
             self.seconds += 1
             for place in self._stages:
-                self._publish_overdue_rows(place)
+                self._flush(place)
             self.repair()
 
     def tables(self) -> Tables:
@@ -109,7 +109,7 @@ class SteppedWorker(MemoryWorker):
                         repairs.settle(job, outcome)
             if self.is_live:
                 self.seconds += rng.choice((1, 20))
-                self._publish_overdue_rows(place)
+                self._flush(place)
             if rng.random() < 0.3:
                 self.checkpoint(place)
             elif rng.random() < 0.1:
@@ -125,7 +125,7 @@ class SteppedWorker(MemoryWorker):
             super()._process(place)
         self._apply_tombstones()
 
-    def _publish_overdue_rows(self, place: Place) -> None:
+    def _flush(self, place: Place) -> None:
         stage, counts = self._stages[place], dict.fromkeys(self._deployment.plans, PARTITIONS)
         output = stage.flush(Flush(FlushReason.TIMER, self.seconds))
         self._write_rows(output)

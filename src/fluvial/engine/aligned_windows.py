@@ -11,10 +11,10 @@ from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.fold import WindowArrays, emit_early, fold, rebuild_table
 from fluvial.engine.layout import (
     ARENA,
+    DUE,
     END,
     ENDS,
     ENTRY,
-    HELD,
     STATE,
     WINDOW,
     WINDOWS,
@@ -67,25 +67,18 @@ class AlignedWindows(ClosingWindows):
             ends=_new_ends(FEWEST_ENDS + self._cover),
         )
         self.arrays.state["free"] = n
-        self._holds_rows = False
-        # The windows whose rows `take_held_rows` has returned last, and as of which offset.
-        self._released_offset, self._released = -1, no_places(0)
+        self._has_due_rows = False
 
     @property
-    def holds_rows(self) -> bool:
-        return self._holds_rows
+    def has_due_rows(self) -> bool:
+        return self._has_due_rows
 
-    def take_held_rows(self, offset: int) -> Rows | None:
-        if not self._holds_rows:
+    def take_due_rows(self, offset: int) -> Rows | None:
+        if not self._has_due_rows:
             return None
-        self._holds_rows, slots = False, open_slots(self.arrays.windows)
-        self._released_offset, self._released = offset, slots[self.arrays.windows["row"][slots] == HELD]
-        return self.early_rows(self._released, offset)
-
-    def unreleased_rows(self, offset: int) -> Rows:
+        self._has_due_rows = False
         slots = open_slots(self.arrays.windows)
-        is_released = np.isin(slots, self._released) & (offset == self._released_offset)
-        return self.early_rows(slots[~is_released], offset)
+        return self.early_rows(slots[self.arrays.windows["row"][slots] == DUE], offset)
 
     def early_rows(self, slots: I64, offset: int) -> Rows:
         out = new_output(len(slots), len(slots))
@@ -95,7 +88,7 @@ class AlignedWindows(ClosingWindows):
 
     def _begin_batch(self, inputs: Sequence[Inputs], count: int) -> None:
         """Provide the output for this batch only: a worker has the windows of many pipelines and partitions."""
-        self._holds_rows |= self.config.holds_early_rows and self.config.early > 0
+        self._has_due_rows |= self.config.defers_early_rows and self.config.early > 0
         steps = min(OUT_STEPS, count * self._cover + 2 * OUT_ROWS)
         self._out = new_output(OUT_ROWS + 2 * self._cover, steps + 4 * self._cover)
 
@@ -137,7 +130,7 @@ class AlignedWindows(ClosingWindows):
         n = len(state["free"]) + int((stored["key"] >= 0).sum())
         windows, table = enlarged(stored, n, _new_windows), _new_table(n)
         rebuild_table(windows, table)
-        self._holds_rows = bool((stored["row"] == HELD).any())
+        self._has_due_rows = bool((stored["row"] == DUE).any())
         places = self.arrays.state["arena_used"] = place_sets(windows)
         arena = new_arena(places)
         arena[:places] = as_records(state["identities"], ENTRY)

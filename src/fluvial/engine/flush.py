@@ -23,3 +23,11 @@ class Flush:
 
     reason: FlushReason
     now: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """A table or rollup that gets the rows of all dirty keys together: at once after a pause, and then once per interval."""
+
+    name: str
+    interval_seconds: float

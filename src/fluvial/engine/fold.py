@@ -21,8 +21,8 @@ from fluvial.engine.layout import (
     ARENA,
     BY_KEY,
     CACHED_KEYS,
+    DUE,
     ENDS,
-    HELD,
     NO_TIME,
     NOTHING,
     ROWS,
@@ -175,8 +175,8 @@ def _add(i, newest, closed_through, records, config, arrays, out):
             write_step(ADD, window, i, state, out)
             if config.early > 0 and time >= w.early_at:
                 w.early_at = time + config.early
-                if config.holds_early_rows:
-                    w.row = HELD
+                if config.defers_early_rows:
+                    w.row = DUE
                 else:
                     _emit(window, np.int64(0), records.offset[i], config, arrays, out)
         start -= config.hop

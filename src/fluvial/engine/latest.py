@@ -67,7 +67,7 @@ class LatestArrays(NamedTuple):
 
 
 class LatestEvents(OpenWindows):
-    """The newest event of each key. `process` returns no rows: a key's window counts as open until `take_held_rows`."""
+    """The newest event of each key. `process` returns no rows: a key's window counts as open until `take_due_rows`."""
 
     arrays: LatestArrays
 
@@ -80,7 +80,7 @@ class LatestEvents(OpenWindows):
         self._input_type = fields(" ".join(self._input_names))
         self._inputs = self._new_inputs(FEWEST_KEYS)
         self._key_count = 0
-        self._unpublished: list[I64] = []
+        self._dirty_keys: list[I64] = []
         self.arrays = LatestArrays(
             **new_clocks(LATEST_STATE, upstream_partitions=upstream_partitions),
             free=no_places(0),
@@ -100,29 +100,29 @@ class LatestEvents(OpenWindows):
         inputs = self.accumulators.read(events, np.ones(len(newest), np.bool_))
         self._inputs[changed] = self.accumulators.as_words(inputs, len(newest)).T
         self.accumulators.forget_unused_texts(self._inputs)
-        if len(unpublished := changed[previous_offsets < self._counter("published")]):
-            self._unpublished.append(unpublished)
+        if len(dirty_keys := changed[previous_offsets < self._counter("published")]):
+            self._dirty_keys.append(dirty_keys)
         if self._no_rows is None:
             self._no_rows = self._rows(no_places(0))
         return self._no_rows, Late(no_places(0), no_places(0), no_places(0))
 
     @property
     def open_windows(self) -> int:
-        """How many keys have a newest event whose row is not published."""
-        return sum(map(len, self._unpublished))
+        """How many keys are dirty."""
+        return sum(map(len, self._dirty_keys))
 
     def open_rows(self, offset: int) -> Rows:
-        """Return the rows that are not published. Each has the offset of its event."""
-        return self._rows(np.concatenate([no_places(0), *self._unpublished]))
+        """Return the dirty rows. Each has the offset of its event."""
+        return self._rows(np.concatenate([no_places(0), *self._dirty_keys]))
 
     @property
-    def holds_rows(self) -> bool:
+    def has_due_rows(self) -> bool:
         return self.open_windows > 0
 
-    def take_held_rows(self, offset: int) -> Rows | None:
-        rows = self.open_rows(offset) if self.holds_rows else None
+    def take_due_rows(self, offset: int) -> Rows | None:
+        rows = self.open_rows(offset) if self.has_due_rows else None
         self.arrays.state["published"] = offset + 1
-        self._unpublished = []
+        self._dirty_keys = []
         return rows
 
     def _fold(self, records: Records) -> tuple[I64, I64]:
@@ -185,7 +185,7 @@ class LatestEvents(OpenWindows):
         newest = load_table(state, "newest", _new_newest)
         self.arrays, self._key_count = self.arrays._replace(newest=restored(newest, _new_newest)), len(newest)
         self._place_ties(load_table(state, "ties", _new_ties).copy())
-        self._unpublished = [np.flatnonzero(newest["offset"] >= self._counter("published"))]
+        self._dirty_keys = [np.flatnonzero(newest["offset"] >= self._counter("published"))]
         self._inputs = self._new_inputs(len(self.arrays.newest))
         if self._input_names:
             self._inputs[: len(newest)] = as_words(load_table(state, "inputs", lambda n: np.zeros(n, self._input_type)))

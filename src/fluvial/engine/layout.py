@@ -45,13 +45,13 @@ SESSION_STATE = fields(f"{_COMMON_STATE} {' '.join(SCRATCH)} identities free_eve
 # `seen`; `windows`: the first open one; `current`: the last used one; `sibling`: the next key of the same record key.
 KEY = fields("time seen closed_through windows previous next current sibling")
 
-# `row`: the output row in which it was last written, or `HELD`. Its identities are a region of the arena with 2^class places.
+# `row`: the output row in which it was last written, or `DUE`. Its identities are a region of the arena with 2^class places.
 # `log_bytes`: the used bytes of its identity log; 0 if the identities are a table (see `sets`).
 WINDOW = fields(
     "key start count early_at last_time identities identities_class identities_count log_bytes duplicates next row"
 )
-# The window's newest early row was left out during a backlog.
-HELD = -2
+# The window is dirty, and its early row is due as soon as the backlog ends (R33).
+DUE = -2
 
 SESSION = fields("key start last next first_event last_event count duplicates generation")
 SESSION_EVENT = fields("offset time identity_a identity_b session next")
@@ -108,8 +108,8 @@ class Config(NamedTuple):
     disorder: int
     # In how many windows an instant lies. The main loop would divide for each record.
     cover: int
-    # Whether windows are marked as `HELD` instead of getting early rows.
-    holds_early_rows: bool = False
+    # Whether windows are marked as `DUE` instead of getting early rows.
+    defers_early_rows: bool = False
 
 
 class Records(NamedTuple):

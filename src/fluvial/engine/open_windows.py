@@ -104,21 +104,17 @@ class OpenWindows(ABC):
         return {name: self._counter(name) for name in names}
 
     @property
-    def holds_rows(self) -> bool:
-        """Whether `take_held_rows` may return any."""
+    def has_due_rows(self) -> bool:
+        """Whether `take_due_rows` may return any."""
         return False
 
-    def take_held_rows(self, offset: int) -> Rows | None:
-        """Return the early rows that `process` has left out, as of ``offset``, the last one handled. The caller writes them."""
+    def take_due_rows(self, offset: int) -> Rows | None:
+        """Return the dirty rows that only wait for the end of a backlog, as of the last ``offset``. The caller publishes them."""
         return None
 
     def open_readings(self) -> list[Readings]:
         """Return the readings of the open windows, for each ordered accumulator."""
         return [accumulator.open_readings() for accumulator in self.accumulators.ordered]
-
-    def unreleased_rows(self, offset: int) -> Rows:
-        """Return the rows of `open_rows`, except for those that `take_held_rows` has returned as of the same offset."""
-        return self.open_rows(offset)
 
     def least_start(self, limit: int) -> int:
         """Return the least start of an open window, but at most ``limit``."""

@@ -3,9 +3,10 @@
 `Aggregation` numbers keys and converts columns; `open_windows` has the state.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
@@ -15,7 +16,8 @@ from fluvial.columnar.records import I64, Column, Doubles, EventColumns, Longs, 
 from fluvial.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.declare.windows import Latest, Session, Window
 from fluvial.engine.aligned_windows import AlignedWindows
-from fluvial.engine.changed_keys import ChangeTimer, KeyChanges
+from fluvial.engine.dirty import NEVER_FLUSHED, DirtyMarks
+from fluvial.engine.flush import Destination, Flush, FlushReason
 from fluvial.engine.hashing import Interner, hash_spans
 from fluvial.engine.keys import IdTranslation, key_spans, parse_integers
 from fluvial.engine.latest import LatestEvents
@@ -33,7 +35,6 @@ from fluvial.engine.layout import (
     restored,
 )
 from fluvial.engine.open_windows import ClosingWindows, OpenWindows
-from fluvial.engine.pending import PendingWindows
 from fluvial.engine.released_checkpoints import upgrade, upgrade_clocks
 from fluvial.engine.rows import Late, Rows
 from fluvial.engine.session_windows import SessionWindows
@@ -43,8 +44,10 @@ from fluvial.plan.planned import PlannedPipeline
 
 # Multiplying by an odd number loses no bits.
 _ODD = np.int64(0x2545F4914F6CDD1D)
-# The row that a key's next event causes (R30) should come before an overdue one, although both are a little delayed.
+# The row that a key's next event causes (R30) should come before that of a flush, although both are a little delayed.
 GRACE_SECONDS = 1.0
+# Rows with previews need a copy of the state. They wait long enough for that to take a small part of the time.
+COPIED_BYTES_PER_SECOND = 20e6
 # Keys are only forgotten when there are this many more than twice the open windows, so that the work per key is constant.
 TOLERATED_KEYS = 1 << 14
 # For the windows that are not aligned.
@@ -70,6 +73,15 @@ class StageBatch:
 
     def __len__(self) -> int:
         return len(self.offset)
+
+
+class PreviewSource(Protocol):
+    """The previews that count in the early rows of a rollup (R49). ``newest`` is the offset of the last one, or −1."""
+
+    newest: int
+
+    def as_events(self) -> StageBatch | None:
+        """Return the previews that count now; None if there are none."""
 
 
 class Aggregated(NamedTuple):
@@ -115,8 +127,7 @@ class Aggregation:
     """The open windows of a pipeline in one partition. Not thread-safe.
 
     ``exported`` names the aggregates whose states rollups merge. Events before the offset ``identified_from`` have no identity
-    (R36). It is `FOREVER` after a state without identities was restored, until the caller sets it. With ``tracks_changes``,
-    it keeps ``changes`` for `changed_rows`.
+    (R36). It is `FOREVER` after a state without identities was restored, until the caller sets it.
     """
 
     def __init__(
@@ -127,7 +138,7 @@ class Aggregation:
         generation: int = 0,
         upstream_partitions: int = 0,
         exported: Collection[str] = (),
-        tracks_changes: bool = False,
+        previews: PreviewSource | None = None,
     ) -> None:
         self.pipeline = pipeline
         self.partition = partition
@@ -141,23 +152,31 @@ class Aggregation:
         self.identified_from = 0
         kind = _ENGINES.get(type(pipeline.window), AlignedWindows)
         self.windows: OpenWindows = kind(pipeline, upstream_partitions=upstream_partitions, exported=exported)
-        self._pending = PendingWindows() if pipeline.early_ms and kind is AlignedWindows else None
         self._can_be_partly_late = pipeline.window.is_merging or self.windows.config.cover > 1
-        self._has_early_sessions = kind is SessionWindows and pipeline.early_ms > 0
-        self._tracks_changes = tracks_changes or self._has_early_sessions
-        self.changes, self._moved_starts = KeyChanges(), KeyChanges()
-        self._change_timer, self._move_timer = ChangeTimer(), ChangeTimer()
+        self._previews = previews
+        # Previews have already waited upstream.
+        self._table = Destination(pipeline.name, 0.0 if previews else pipeline.early_ms / 1000)
+        # The revision of a window is its count. That of a key is the offset after its last batch.
+        self._window_marks = DirtyMarks() if pipeline.early_ms and kind is AlignedWindows else None
+        self._key_marks: dict[Destination, DirtyMarks] = defaultdict(DirtyMarks)
+        self._key_revisions = no_places(0)
+        self._has_batches = False
+        # The windows that the end of a backlog has published as of `last_offset`.
+        self._slots_after_backlog = no_places(0)
 
     def process(self, batch: StageBatch) -> Aggregated:
         """Aggregate a batch, and set ``last_offset`` to its last offset."""
         inputs = self._inputs(batch)
         closed_before = self.closed_for(inputs.key) if self._can_be_partly_late else None
         rows, late = self._fold_inputs(inputs, batch)
-        self._note_rows(rows)
-        if self._tracks_changes:
-            self.changes.note(inputs.key, inputs.offset, self._keys.count)
-        states = {name: rows.aggregates[name] for name in self._state_columns}
+        self._has_batches = True
+        self._note_published(rows)
         deleted = self._delete_former_starts(inputs)
+        # Until keys have marks, they need no revisions: the first flush publishes all of them.
+        if self._key_marks:
+            self._key_revisions = grown(self._key_revisions, self._keys.count, no_places)
+            self._key_revisions[inputs.key[inputs.key >= 0]] = self.last_offset + 1
+        states = {name: rows.aggregates[name] for name in self._state_columns}
         return Aggregated(self.columns(rows), late, rows["key"], inputs, self, states, closed_before, deleted)
 
     def _delete_former_starts(self, inputs: Records) -> dict[str, Column] | None:
@@ -170,29 +189,18 @@ class Aggregation:
         rows = np.zeros(len(records), ROW)
         rows["key"], rows["offset"] = inputs.key[records], inputs.offset[records]
         rows["start"], rows["end"] = starts, self.pipeline.window.end_of(starts)
-        self._moved_starts.note(rows["key"], rows["offset"], self._keys.count)
+        # A session whose row is deleted must not be missing for a whole interval.
+        self._key_marks[self._table].mark_urgent(rows["key"])
         return self.columns(Rows(rows, {}))
 
     def process_backlog(self, batch: StageBatch) -> Aggregated:
-        """Like `process`, but without early rows, since the next batches replace most of them. See `take_held_rows`."""
+        """Like `process`, but without early rows, since the next batches replace most of them. See `flush`."""
         config = self.windows.config
-        self.windows.config = config._replace(holds_early_rows=True)
+        self.windows.config = config._replace(defers_early_rows=True)
         try:
             return self.process(batch)
         finally:
             self.windows.config = config
-
-    def take_held_rows(self) -> dict[str, Column] | None:
-        """Return the current row of each open window whose newest early row was left out (R33); None if there is none."""
-        rows = self.windows.take_held_rows(self.last_offset)
-        if not rows:
-            return None
-        self._note_rows(rows)
-        return self.columns(rows)
-
-    def _note_rows(self, rows: Rows) -> None:
-        if self._pending is not None:
-            self._pending.note_batch(rows.fields, len(self.windows.arrays.windows))
 
     def fold(self, batch: StageBatch) -> tuple[Rows, Late]:
         """Aggregate a batch like `process`, but return the rows in the engine's format (see `columns`)."""
@@ -201,6 +209,7 @@ class Aggregation:
     def _fold_inputs(self, inputs: Records, batch: StageBatch) -> tuple[Rows, Late]:
         if len(batch):
             self.last_offset = int(batch.offset[-1])
+            self._slots_after_backlog = no_places(0)
         columns = batch.events.columns
         return self.windows.process(inputs, columns, keys=self._keys.count, record_keys=self._record_keys.count)
 
@@ -208,64 +217,112 @@ class Aggregation:
         """Return early rows of all open windows as of ``offset``, for the end of a bounded run."""
         return self.columns(self.still_open(offset))
 
-    def unreleased_rows(self) -> dict[str, Column] | None:
-        """Return the rows of `open_rows` that the end of a backlog has not just published; None if there are none."""
-        rows = self.windows.unreleased_rows(self.last_offset) if self.windows.open_windows else None
-        return self.columns(rows) if rows else None
-
     def still_open(self, offset: int) -> Rows:
         """Return the rows of `open_rows` in the engine's format."""
         return self.windows.open_rows(offset)
 
-    def overdue_rows(self, now: float) -> dict[str, Column] | None:
-        """Return early rows of the windows whose events have waited for one for ``early_ms`` (R37); None if there are none.
+    @property
+    def has_previews(self) -> bool:
+        """Whether all early rows have to include previews: otherwise two rows with one offset would differ."""
+        return self._previews is not None and self._previews.newest >= 0
 
-        ``now`` is the time of a monotonic clock in seconds.
+    def flush(self, request: Flush, rollup: Destination | None = None) -> dict[str, Column] | None:
+        """Return the dirty rows that are due, as early rows of ``last_offset``; None if there are none.
+
+        The caller publishes them to the table, or as previews to a ``rollup``. These also have the exported states.
         """
-        if self._has_early_sessions:
-            return self.columns(rows) if (rows := self._overdue_sessions(now)) else None
-        if self._pending is None:
-            return self.take_held_rows()
-        assert isinstance(self.windows, AlignedWindows)
-        wait_seconds = self.pipeline.early_ms / 1000 + GRACE_SECONDS
-        slots = self._pending.take_overdue(self.windows.arrays.windows, now, wait_seconds)
-        return self.columns(self.windows.early_rows(slots, self.last_offset)) if len(slots) else None
+        source = self
+        rows = None
+        match request.reason:
+            case FlushReason.TIMER if rollup:
+                source, rows = self._flush_keys(request.now, rollup)
+                return source.columns_with_states(rows) if rows else None
+            case _ if rollup:
+                return None
+            case FlushReason.TIMER if self.has_previews or (self.pipeline.window.is_merging and self.pipeline.early_ms):
+                source, rows = self._flush_keys(request.now, self._table)
+            case FlushReason.TIMER if self._window_marks:
+                rows = self._flush_windows(request.now, self._window_marks)
+            case FlushReason.TIMER | FlushReason.END_OF_BACKLOG:
+                rows = self._flush_backlog()
+            case FlushReason.END_OF_RUN:
+                source, _ = self._with_previews(self.last_offset)
+                rows = source._flush_all()
+        return source.columns(rows) if rows else None
 
-    def _overdue_sessions(self, now: float) -> Rows | None:
-        # A session whose row was deleted must not be missing for a whole interval.
-        moved_after = self._move_timer.take_due(self._moved_starts.newest, now, 0.0)
-        changed_after = self._change_timer.take_due(self.changes.newest, now, self.pipeline.early_ms / 1000)
-        if changed_after is not None:
-            return self.changed_rows(changed_after)
-        return None if moved_after is None else self._rows_of_changes(self._moved_starts, moved_after)
-
-    def changed_rows(self, offset: int) -> Rows | None:
-        """Return early rows of the open windows whose keys have had events after an offset; None if there are none."""
-        return self._rows_of_changes(self.changes, offset)
-
-    def _rows_of_changes(self, changes: KeyChanges, offset: int) -> Rows | None:
-        assert isinstance(self.windows, ClosingWindows)
+    def _flush_windows(self, now: float, marks: DirtyMarks) -> Rows | None:
+        """Return the rows of the windows that have been dirty for ``early_ms`` (R37)."""
         windows = self.windows.arrays.windows
-        slots = np.flatnonzero(windows["key"] >= 0)
-        slots = slots[changes.are_after(windows["key"][slots], offset)]
-        slots = slots[np.argsort(windows["start"][slots], kind="stable")]
-        return self.windows.early_rows(slots, self.last_offset) if len(slots) else None
+        revisions = np.where(windows["key"] >= 0, windows["count"], 0)
+        slots = marks.take_due(revisions, now - self.pipeline.early_ms / 1000 - GRACE_SECONDS)
+        if self._has_batches:  # the first one may have waited for long
+            marks.flushed_at = now
+        return self._early_rows(slots)
 
-    def with_events(self, batch: StageBatch) -> "Aggregation":
-        """Return a copy that has also aggregated some earlier records, after all others."""
-        other = Aggregation(
+    def _flush_keys(self, now: float, destination: Destination) -> tuple["Aggregation", Rows | None]:
+        """Return the rows of all open windows of dirty keys (R37, R49), with the aggregation that made them."""
+        marks = self._key_marks[destination]
+        copy_seconds = self.state_bytes() / COPIED_BYTES_PER_SECOND if self.has_previews else 0.0
+        deadline = now - max(destination.interval_seconds, copy_seconds)
+        if marks.flushed_at > deadline:
+            return self, self._rows_of_keys(marks.take_urgent())
+        keys = marks.take_due(self._key_revisions, deadline)
+        if marks.flushed_offset == NEVER_FLUSHED:
+            keys = np.arange(self._keys.count)
+        elif not len(keys) and (self._previews is None or self._previews.newest <= marks.flushed_offset):
+            return self, None
+        source, preview_keys = self._with_previews(marks.flushed_offset)
+        marks.flushed_at = now
+        marks.flushed_offset = self.last_offset
+        return source, source._rows_of_keys(np.append(keys, preview_keys))
+
+    def _flush_backlog(self) -> Rows | None:
+        """Return the rows that batches have left dirty (R33). With previews, only `_flush_keys` can compute them."""
+        rows = self.windows.take_due_rows(self.last_offset)
+        if not rows or self.has_previews:
+            return None
+        self._note_published(rows)
+        self._slots_after_backlog = rows["slot"].copy()
+        return rows
+
+    def _flush_all(self) -> Rows | None:
+        """Return the rows of all open windows (R31), unless the end of a backlog has just published the same."""
+        if not isinstance(self.windows, ClosingWindows):
+            return self.still_open(self.last_offset)
+        is_due = self.windows.arrays.windows["key"] >= 0
+        is_due[self._slots_after_backlog] = False
+        return self._early_rows(np.flatnonzero(is_due))
+
+    def _note_published(self, rows: Rows) -> None:
+        if self._window_marks and rows:
+            # The next window in the slot of a final one begins with no events.
+            self._window_marks.note_published(rows["slot"], np.where(rows["final"], 0, rows["count"]))
+
+    def _rows_of_keys(self, keys: I64) -> Rows | None:
+        return (
+            self._early_rows(np.flatnonzero(np.isin(self.windows.arrays.windows["key"], keys))) if len(keys) else None
+        )
+
+    def _early_rows(self, slots: I64) -> Rows | None:
+        assert isinstance(self.windows, ClosingWindows)
+        order = np.argsort(self.windows.arrays.windows["start"][slots], kind="stable")
+        return self.windows.early_rows(slots[order], self.last_offset) if len(slots) else None
+
+    def _with_previews(self, offset: int) -> tuple["Aggregation", I64]:
+        """Return an aggregation that also has the previews as its last events, and its keys with previews after an offset."""
+        if self._previews is None or (batch := self._previews.as_events()) is None:
+            return self, no_places(0)
+        copy = Aggregation(
             self.pipeline,
             partition=self.partition,
             generation=self.generation,
             upstream_partitions=self._upstream_partitions,
             exported=self.windows.accumulators.context.exported,
-            tracks_changes=True,
         )
-        other.restore(arrays_of(self.state()))
-        other.process_backlog(batch)
-        other.changes.include(self.changes)
-        other.last_offset = self.last_offset
-        return other
+        copy.restore(arrays_of(self.state()))
+        keys = copy.process_backlog(batch).inputs.key
+        copy.last_offset = self.last_offset
+        return copy, keys[(keys >= 0) & (batch.offset > offset)]
 
     def open_ends(self) -> tuple[I64, I64]:
         """Return the key id and the end of each open window."""
@@ -322,8 +379,9 @@ class Aggregation:
         ids = np.unique(np.append(window_keys, self._keys.count - 1))
         ids = ids[ids >= 0]
         self.windows.keep_keys(ids)
-        self.changes.keep(ids)
-        self._moved_starts.keep(ids)
+        self._key_revisions = grown(self._key_revisions, self._keys.count, no_places)[ids]
+        for marks in self._key_marks.values():
+            marks.keep(ids)
         columns, self._keys, self._record_keys = self.key_columns(ids), Interner(self._keys.fields), Interner()
         self._keys.ids(columns)
         self._translation = IdTranslation(self._keys, self._keys)

@@ -9,8 +9,7 @@ import numpy as np
 
 from fluvial.columnar.columns import longs, repeat_text
 from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
-from fluvial.engine.changed_keys import ChangeTimer
-from fluvial.engine.flush import Flush, FlushReason
+from fluvial.engine.flush import Destination, Flush
 from fluvial.engine.hashing import Interner
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, NO_TIME, PARTITION_TICK
@@ -212,10 +211,7 @@ class EventRepartition(_Repartition):
 class RowRepartition(_Repartition, Follower):
     """Copies the final rows of a pipeline, and announces the least start that a later one can have."""
 
-    def __init__(self, rekey: PlannedRekey, *, event_time: str, partition: int, generation: int) -> None:
-        super().__init__(rekey, event_time=event_time, partition=partition, generation=generation)
-        self._preview_timer = ChangeTimer()
-        self._windows: WindowOperator | None = None
+    _windows: WindowOperator | None = None
 
     @classmethod
     def from_step(cls, step: CopyStep, context: OperatorContext) -> Self:
@@ -232,17 +228,13 @@ class RowRepartition(_Repartition, Follower):
         Raises:
             PipelineError: a function of the downstream pipeline fails.
         """
-        windows = self._windows
-        if windows is None or request.reason is not FlushReason.TIMER:
-            return
         rekey = self._rekey
-        source = windows.aggregation.pipeline
+        if self._windows is None or not rekey.preview_ms:
+            return
+        source = self._windows.aggregation.pipeline
         # The events of a rollup have already waited upstream.
-        wait_seconds = (rekey.preview_ms - previews_in(source)) / 1000
-        if (
-            rekey.preview_ms
-            and (rows := windows.changed_rows(self._preview_timer, request.now, wait_seconds)) is not None
-        ):
+        rollup = Destination(self.name, (rekey.preview_ms - previews_in(source)) / 1000)
+        if rows := self._windows.flush_previews(request, rollup):
             copies = copy_previews(rekey, source, rows, self._partition, self._generation)
             output.rekeyed.append(Copies(rekey, self._partition, self._generation, copies, None))
 

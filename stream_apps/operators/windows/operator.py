@@ -6,11 +6,9 @@ from typing import Any, Self
 
 import numpy as np
 
-from fluvial.aggregates.named import state_column
 from fluvial.columnar.records import Column, Longs, Mask, Spans, before_offset, take
 from fluvial.diagnostics import metrics
-from fluvial.engine.changed_keys import ChangeTimer
-from fluvial.engine.flush import Flush, FlushReason
+from fluvial.engine.flush import Destination, Flush, FlushReason
 from fluvial.engine.layout import EVENT, NO_TIME
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import Aggregation, StageBatch
@@ -32,8 +30,6 @@ _NEWEST_COPIES = "newest_copies"
 _REPAIRS = "repairs"
 _LOOKUPS = "lookups"
 _PREVIEWS = "previews"
-# Rows with previews need a copy of the state. They wait long enough for that to take a small part of the time.
-COPIED_BYTES_PER_SECOND = 20e6
 # Keys are forgotten at multiples of this offset, not after batches: their ids decide the order of copies (R47).
 FORGET_EVERY_OFFSETS = 1 << 16
 
@@ -74,17 +70,15 @@ class WindowOperator(Operator):
         self.name = pipeline.name
         self.fingerprint = pipeline_fingerprint(pipeline, upstream_partitions, forwards)
         merged = exported_states(forwards)
+        self._previews = Previews(pipeline, generation) if previews_in(pipeline) else None
         self.aggregation = Aggregation(
             pipeline,
             partition=context.partition,
             generation=generation,
             upstream_partitions=upstream_partitions,
             exported=merged,
-            tracks_changes=bool(previews_in(pipeline)) or any(rekey.preview_ms for rekey in forwards),
+            previews=self._previews,
         )
-        self._state_columns = {state_column(name) for name in merged}
-        self._previews = Previews(pipeline, generation) if previews_in(pipeline) else None
-        self._preview_timer = ChangeTimer()
         self.enrichment = LiveEnrichment(pipeline, context.lookups) if pipeline.join else None
         self.repairs = None
         if pipeline.is_repaired:
@@ -133,7 +127,7 @@ class WindowOperator(Operator):
             self.repairs.note_missed(aggregated, partition_time)
             self.repairs.note_versions(changes)
         if len(aggregated.keys):
-            rows = _final_rows(aggregated.columns) if self._has_previews else aggregated.columns
+            rows = _final_rows(aggregated.columns) if self.aggregation.has_previews else aggregated.columns
             self._add_rows(rows, flow.output)
         if aggregated.deleted is not None and (deleted := self.gate.admit(aggregated.deleted)):
             flow.output.deleted.append((self.aggregation.pipeline, deleted))
@@ -149,50 +143,16 @@ class WindowOperator(Operator):
         has_waiting_rows = self.gate.dirty_rows > 0 and request.reason is not FlushReason.END_OF_BACKLOG
         if has_waiting_rows and self.repairs and (rows := self.gate.flush(self.repairs.repairing_keys())):
             output.rows.append((self.aggregation.pipeline, rows))
-        match request.reason:
-            case FlushReason.TIMER:
-                self._add_overdue_rows(request.now, output)
-            case FlushReason.END_OF_BACKLOG:
-                if (rows := self.aggregation.take_held_rows()) is not None and not self._has_previews:
-                    self._add_rows(rows, output)
-            case FlushReason.END_OF_RUN:
-                if (rows := self._with_previews().unreleased_rows()) is not None:
-                    self._add_rows(rows, output)
+        if rows := self.aggregation.flush(request):
+            self._add_rows(rows, output)
 
-    def _add_overdue_rows(self, now: float, output: StageOutput) -> None:
-        if not self._has_previews:
-            if (rows := self.aggregation.overdue_rows(now)) is not None:
-                self._add_rows(rows, output)
-        # Previews have already waited upstream.
-        elif (rows := self.changed_rows(self._preview_timer, now, 0.0)) is not None:
-            columns = {name: column for name, column in rows.items() if name not in self._state_columns}
-            if admitted := self.gate.admit(columns):
-                output.rows.append((self.aggregation.pipeline, admitted))
-
-    def changed_rows(self, timer: ChangeTimer, now: float, wait_seconds: float) -> dict[str, Column] | None:
-        """Return early rows, with states, of the keys that have changed since a timer was last due; None if it is not."""
-        newest = self.aggregation.changes.newest
-        if self._previews is not None and self._has_previews:
-            newest = max(newest, self._previews.newest)
-            wait_seconds = max(wait_seconds, self.aggregation.state_bytes() / COPIED_BYTES_PER_SECOND)
-        if (offset := timer.take_due(newest, now, wait_seconds)) is None:
+    def flush_previews(self, request: Flush, rollup: Destination) -> dict[str, Column] | None:
+        """Return the dirty rows that are due for a rollup, with their states (R49); None if there are none."""
+        if (rows := self.aggregation.flush(request, rollup)) is None:
             return None
-        aggregation = self._with_previews()
-        if (rows := aggregation.changed_rows(offset)) is None:
-            return None
-        columns = aggregation.columns_with_states(rows)
-        if (is_outdated := self._find_outdated(columns)) is not None:
-            columns = {name: take(column, np.flatnonzero(~is_outdated)) for name, column in columns.items()}
-        return columns if len(columns["final"]) else None
-
-    @property
-    def _has_previews(self) -> bool:
-        """Whether all early rows have to include previews: otherwise two rows with one offset would differ."""
-        return self._previews is not None and self._previews.newest >= 0
-
-    def _with_previews(self) -> Aggregation:
-        previews = None if self._previews is None else self._previews.as_events()
-        return self.aggregation if previews is None else self.aggregation.with_events(previews)
+        if (is_outdated := self._find_outdated(rows)) is not None:
+            rows = {name: take(column, np.flatnonzero(~is_outdated)) for name, column in rows.items()}
+        return rows if len(rows["final"]) else None
 
     def _add_rows(self, rows: dict[str, Column], output: StageOutput) -> None:
         if len(rows["final"]) and (admitted := self.gate.admit(rows, self._find_outdated(rows))):
@@ -209,7 +169,7 @@ class WindowOperator(Operator):
         """
         conditions = {
             "identified_from": self.aggregation.identified_from,
-            "holds_rows": int(self.aggregation.windows.holds_rows),
+            "holds_rows": int(self.aggregation.windows.has_due_rows),
             "unmatched": self.enrichment.unmatched if self.enrichment else 0,
         }
         return {**self.aggregation.windows.counts, **{name: value for name, value in conditions.items() if value}}

@@ -93,7 +93,7 @@ def test_engine_and_replay_write_the_rows_of_the_oracle(log: Any, data: st.DataO
         assert not len(aggregation.process(batch_of(batch, FIELDS, pipeline)).late.record)
         replay.process(0, batch_of(batch, FIELDS, pipeline))
         if data.draw(st.booleans(), "publish"):
-            rows += rows_of(held) if (held := aggregation.take_held_rows()) else []
+            rows += rows_of(dirty_rows) if (dirty_rows := aggregation.flush(Flush(FlushReason.END_OF_BACKLOG))) else []
         if data.draw(st.booleans(), "restart"):
             state = arrays_of(aggregation.state())
             aggregation = Aggregation(pipeline, partition=0, upstream_partitions=upstream)
@@ -201,15 +201,17 @@ def test_backlog_writes_one_row_per_key_at_its_end() -> None:
         assert latest_rows(partition.process(end, len(events))) == []
         if end % 300 == 0:
             partition.restart()
-    held = latest_rows(partition.stage.flush(Flush(FlushReason.END_OF_RUN)))
-    assert len(held) == 40
+    dirty_rows = latest_rows(partition.stage.flush(Flush(FlushReason.END_OF_RUN)))
+    assert len(dirty_rows) == 40
     assert (
-        latest_rows(partition.process(len(events), len(events))) == held == latest_rows(alone.process(len(events), 0))
+        latest_rows(partition.process(len(events), len(events)))
+        == dirty_rows
+        == latest_rows(alone.process(len(events), 0))
     )
     assert partition.stage.flush(Flush(FlushReason.END_OF_BACKLOG)).rows == []
 
 
-def test_long_backlog_writes_the_held_rows_when_they_are_overdue() -> None:
+def test_long_backlog_writes_the_dirty_rows_when_they_are_due() -> None:
     events = readings(1_000)
     partition = Partition(events, LATEST)
     partition.process(500, len(events))

@@ -16,8 +16,10 @@ from fluvial.plan.fingerprints import pipeline_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.previews import previews_in
 from support.aggregates import MEASURES, measures, write_schema
+from support.engine import rows_of
 from support.repairs import SteppedWorker, assert_same_tables, in_order
 from support.seeds import split_seeds
+from support.stages import fetch
 
 VISITS = Pipeline(READINGS, key="sensor_id", window=Session(10 * MINUTE_MS), lateness_ms=HOUR_MS, table="visits")
 HOURS = Pipeline(READINGS, key=("site", "sensor_id"), window=Tumbling(HOUR_MS), table="hours")
@@ -55,6 +57,13 @@ def test_a_session_that_starts_earlier_or_is_merged_has_one_row_a_second_later()
         worker.send(readings(minute))
         worker.wait(1)
         assert counts(worker, "visits") == expected
+
+
+def test_a_session_that_has_moved_before_the_first_flush_is_published_once() -> None:
+    worker = SteppedWorker(Declaration(VISITS), is_live=True)
+    worker.send(readings(20, 15))
+    (stage,) = (stage for stage in worker.stages.values() if stage.records)
+    assert [second for second in range(30) if stage.flush(Flush(FlushReason.TIMER, second)).rows] == [0]
 
 
 def test_a_session_that_a_repair_has_merged_into_an_earlier_one_gets_no_rows_of_its_own_again() -> None:
@@ -95,6 +104,22 @@ def test_each_level_of_rollups_has_a_reading_within_its_early_interval_and_count
         worker.send(readings(minute))
         worker.wait(90 + 3)
         assert (counts(worker, "days"), counts(worker, "fleet")) == ({0: total}, {0: total})
+
+
+def test_a_bounded_run_ends_with_the_open_rows_of_a_rollup_whose_previews_no_longer_count() -> None:
+    worker = SteppedWorker(Declaration(replace(DAYS, source=replace(HOURS, lateness_ms=0))), is_live=True)
+    worker.send(readings(0))
+    worker.wait(1)
+    worker.send(readings(70, 130))
+    (place,) = (place for place, stage in worker.stages.items() if stage.ledger().get("days", {}).get("aggregated"))
+    worker.restart(place)
+    stage = worker.stages[place]
+    log = worker.log_of(stage)
+    stage.process(fetch(stage, log), len(log) + 1)
+
+    outputs = [stage.flush(Flush(reason)) for reason in (FlushReason.END_OF_BACKLOG, FlushReason.END_OF_RUN)]
+
+    assert [row["count"] for output in outputs for _, rows in output.rows for row in rows_of(rows)] == [2]
 
 
 def test_a_preview_that_follows_its_final_row_is_ignored() -> None:

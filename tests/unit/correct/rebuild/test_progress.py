@@ -10,7 +10,7 @@ from fluvial.settings import Settings
 from fluvial.transport.deployment import Rebuild
 
 
-def test_rebuild_waits_until_each_partition_has_published_its_held_rows_once(monkeypatch):
+def test_rebuild_waits_until_each_partition_has_published_its_dirty_rows_once(monkeypatch):
     log, deployed = SimpleNamespace(first_offsets=(0, 0), end_offsets=(10, 10)), Mock()
     deployed.current.return_value = [SimpleNamespace(topic="iot.readings", partition=p, next_offset=12) for p in (0, 1)]
     monkeypatch.setattr(progress, "partition_counts", lambda kafka, topics: dict.fromkeys(topics, 2))

@@ -67,7 +67,7 @@ def test_bounded_run_does_not_repeat_the_rows_of_the_end_of_a_backlog():
 
 
 @given(window=st.sampled_from(sorted(WINDOWS.keys() - {"session", "latest"})), data=st.data())
-def test_holding_rows_changes_no_final_row_and_loses_no_early_one(window, data):
+def test_backlog_changes_no_final_row_and_loses_no_early_one(window, data):
     declared = pipelines(WINDOWS[window]) | pipelines_with_named_aggregates(WINDOWS[window])
     log = data.draw(logs(declared.filter(lambda pipeline: pipeline.early_ms)))
     pipeline, upstream = log.pipeline, log.upstream_partitions
@@ -82,11 +82,13 @@ def test_holding_rows_changes_no_final_row_and_loses_no_early_one(window, data):
             state = arrays_of(aggregation.state())
             aggregation = Aggregation(pipeline, partition=0, upstream_partitions=upstream)
             aggregation.restore(state)
-    table |= by_window(pipeline, rows_of(held) if (held := aggregation.take_held_rows()) else [])
+    table |= by_window(
+        pipeline, rows_of(dirty_rows) if (dirty_rows := aggregation.flush(Flush(FlushReason.END_OF_BACKLOG))) else []
+    )
 
     newest = by_window(pipeline, run(pipeline, records, upstream_partitions=upstream, exhausted=True).rows)
     assert table == {window: newest[window] for window in by_window(pipeline, expected.rows)}
-    assert aggregation.take_held_rows() is None
+    assert aggregation.flush(Flush(FlushReason.END_OF_BACKLOG)) is None
 
 
 def by_window(pipeline, rows):

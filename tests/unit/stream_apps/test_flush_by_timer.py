@@ -28,7 +28,7 @@ def readings(*seconds):
 
 
 def running_stage():
-    """Return a stage that has processed the tick at offset 0 and looked for overdue rows at second 0."""
+    """Return a stage that has processed the tick at offset 0 and was flushed at second 0."""
     stage = STAGES.new(TOPIC)
     stage.process(fetch(stage, [tick(START)]))
     assert stage.flush(Flush(FlushReason.TIMER, 0.0)).rows == []
@@ -83,7 +83,7 @@ def test_open_windows_are_published_at_once_after_a_restart():
 @pytest.mark.parametrize("window", sorted(WINDOWS.keys() - {"latest"}))
 @given(data=st.data())
 @pytest.mark.slow
-def test_overdue_rows_are_those_of_the_log_up_to_their_offset_and_change_no_other_row(window, data):
+def test_flushed_rows_are_those_of_the_log_up_to_their_offset_and_change_no_other_row(window, data):
     declared = pipelines(WINDOWS[window]) | pipelines_with_named_aggregates(WINDOWS[window])
     log = data.draw(logs(declared.filter(lambda pipeline: pipeline.early_ms)))
     pipeline, upstream = log.pipeline, log.upstream_partitions
@@ -95,13 +95,15 @@ def test_overdue_rows_are_those_of_the_log_up_to_their_offset_and_change_no_othe
         aggregated = aggregation.process(batch_of(batch, FIELDS, pipeline))
         rows = rows_of(aggregated.columns)
         assert repr(rows) == repr(rows_of(undisturbed.process(batch_of(batch, FIELDS, pipeline)).columns))
-        overdue = rows_of(columns) if (columns := aggregation.overdue_rows(number * 1e9)) else []
+        flushed_rows = (
+            rows_of(columns) if (columns := aggregation.flush(Flush(FlushReason.TIMER, number * 1e9))) else []
+        )
         done += batch
         expected = run(pipeline, done, upstream_partitions=upstream, exhausted=True).rows
-        assert set(map(exactly, overdue)) <= set(map(exactly, expected))
+        assert set(map(exactly, flushed_rows)) <= set(map(exactly, expected))
         for row in rows_of(aggregated.deleted) if aggregated.deleted else ():
             table.pop(window_of(pipeline, row), None)
-        table |= {window_of(pipeline, row): row.get("count") for row in (*rows, *overdue)}
+        table |= {window_of(pipeline, row): row.get("count") for row in (*rows, *flushed_rows)}
         assert table == {window_of(pipeline, row): row.get("count") for row in expected}
 
 
