@@ -171,8 +171,8 @@ class WindowRepairs(RepairQueue):
         # Neighbours in time share the slices of the log. Jobs go round through the times, so a flood at one starves no other:
         # after a job that ended at 10:00, the order is 11:00, 12:00, 09:00.
         times = entries["first"][due]
-        order: I64 = np.lexsort((times, times < self._next_time))
-        return due[order]
+        positions: I64 = due[np.lexsort((times, times < self._next_time))]
+        return positions
 
     def _new_job(self, entries: Table, index: TimeIndex) -> WindowJob:
         # `note_rows` sets it again for the keys that get live rows during the job.
