@@ -41,7 +41,7 @@ from fluvial.stream_apps.placement import Partitioning, key_fields
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.fetch import compile_kernels
-from fluvial.transport.outgoing import compile_writing_kernels
+from fluvial.transport.gapless import compile_partitioner
 
 log = logging.getLogger(__name__)
 
@@ -59,7 +59,7 @@ def compile_declared(catalog: Catalog) -> None:
     """Fill the cache with the compiled code that workers of a catalog need. No server is contacted. Blocking."""
     _warm_up_plans(catalog, catalog.plans())
     compile_kernels()
-    compile_writing_kernels()
+    compile_partitioner()
 
 
 def try_pipelines(catalog: Catalog, pipelines: Collection[PlannedPipeline]) -> None:

@@ -302,6 +302,8 @@ class Copier:
     async def _commit(self, session: _Session, portion: Portion) -> None:
         publisher, events = session.publisher, portion.events
         await publish_portion(publisher, self.topic, portion, self._letter_writer)
+        # The position follows the acknowledgement of its events, so that no stray commit request can store it without them.
+        await publisher.flush()
         position = replace(session.position, offsets=portion.offsets)
         await publisher.publish_records(position_topic(self.topic), [position.as_record()])
         await publisher.flush()

@@ -162,6 +162,12 @@ class KafkaSettings(_Section):
         le=8 << 20,
         description="maximum size of a record, and of a request that publishes records",
     )
+    request_timeout_seconds: float = Field(
+        10.0,
+        ge=1,
+        le=300,
+        description="a request that publishes records is repeated if it has no response for this long; raise it on a slow link",
+    )
     partitions: int = Field(4, ge=1, description="number of partitions of the topics that `fluvial init` creates")
     topic_partitions: str = Field(
         "",

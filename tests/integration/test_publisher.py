@@ -13,14 +13,13 @@ from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
 from fluvial.producers.ticks import partition_tick
 from fluvial.settings import KafkaSettings
-from fluvial.transport.brokers import Brokers
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import CODECS
 from fluvial.transport.transactions import TransactionalPublisher
+from support.kafka_proxy import END_TXN, KafkaProxy, Request
 from support.messages import read_to_end
-from support.proxy import Proxy
 from support.transport import ends, eventually, fresh_topic
 
 pytestmark = pytest.mark.integration
@@ -52,12 +51,15 @@ def read_all(kafka: KafkaSettings, topic: str, partitions: int = 1) -> list[Mess
     return sorted(records, key=lambda m: (m.partition(), m.offset()))
 
 
-async def test_records_are_published_once_in_order_and_partitioned_like_java(kafka: KafkaSettings) -> None:
+@pytest.mark.parametrize("gapless", [False, True])
+async def test_records_are_published_once_in_order_and_partitioned_like_java(
+    kafka: KafkaSettings, gapless: bool
+) -> None:
     n, partitions = 30_000, 4
     keys = [f"sensor-{i % 50}".encode() for i in range(n)]
     values = [str(i).encode() for i in range(n)]
     with fresh_topic(kafka, partitions=partitions) as topic:
-        async with Publisher(kafka, max_in_flight=5_000) as publisher:
+        async with Publisher(kafka, max_in_flight=5_000, gapless=gapless) as publisher:
             for a in range(0, n, 7_000):
                 await publisher.publish(topic, spans(keys[a : a + 7_000]), spans(values[a : a + 7_000]))
         records = read_all(kafka, topic, partitions)
@@ -148,9 +150,10 @@ async def test_publishing_waits_for_capacity(kafka: KafkaSettings) -> None:
         assert ends(kafka, topic) == [20_000]
 
 
-async def test_tick_for_a_compacted_topic_names_compaction(kafka: KafkaSettings) -> None:
+@pytest.mark.parametrize("gapless", [False, True])
+async def test_tick_for_a_compacted_topic_names_compaction(kafka: KafkaSettings, gapless: bool) -> None:
     with fresh_topic(kafka, **{"cleanup.policy": "compact"}) as topic:
-        async with Publisher(kafka) as publisher:
+        async with Publisher(kafka, gapless=gapless) as publisher:
             with pytest.raises(
                 PublishError, match=f"a compacted topic rejects .* set cleanup.policy=delete on {topic}"
             ):
@@ -173,17 +176,8 @@ async def test_columns_of_headers_and_partitions_are_published_with_each_codec(
     assert delivery.broker_ms in {m.timestamp()[1] for m in records}
 
 
-@contextmanager
-def proxied(kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch) -> Iterator[Proxy]:
-    """Send the records of publishers through a proxy, but not their other requests."""
-    host, _, port = kafka.brokers.rpartition(":")
-    with Proxy((host, int(port))) as proxy:
-        monkeypatch.setattr(Brokers, "leader", lambda brokers, _: brokers.at("127.0.0.1", proxy.port))
-        yield proxy
-
-
 async def store_without_response(
-    proxy: Proxy, kafka: KafkaSettings, topic: str, publishing: Awaitable[Delivery]
+    proxy: KafkaProxy, kafka: KafkaSettings, topic: str, publishing: Awaitable[Delivery]
 ) -> Delivery:
     """Return a delivery when the broker has stored its records, and the proxy holds back the response."""
     before = ends(kafka, topic)
@@ -194,11 +188,9 @@ async def store_without_response(
     return delivery
 
 
-async def test_batch_whose_response_is_lost_is_stored_once(
-    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with fresh_topic(kafka) as topic, proxied(kafka, monkeypatch) as proxy:
-        async with Publisher(kafka) as publisher:
+async def test_batch_whose_response_is_lost_is_stored_once(kafka: KafkaSettings) -> None:
+    with fresh_topic(kafka) as topic, KafkaProxy(kafka) as proxy:
+        async with Publisher(proxy.settings) as publisher:
             await (await publisher.publish(topic, None, spans([b"0"])))
             lost = await store_without_response(
                 proxy, kafka, topic, publisher.publish(topic, None, spans([b"1", b"2"]))
@@ -207,34 +199,28 @@ async def test_batch_whose_response_is_lost_is_stored_once(
             proxy.restore()
             proxy.reset()
         assert [m.value() for m in read_all(kafka, topic)] == [b"0", b"1", b"2", b"3"]
-    assert lost.broker_ms is None
+        assert lost.broker_ms == read_all(kafka, topic)[2].timestamp()[1]
 
 
-async def test_record_after_an_expired_batch_is_not_taken_for_its_repetition(
-    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with fresh_topic(kafka) as topic, proxied(kafka, monkeypatch) as proxy:
-        async with Publisher(kafka) as publisher:
+@pytest.mark.extended
+async def test_record_after_an_expired_batch_is_not_taken_for_its_repetition(kafka: KafkaSettings) -> None:
+    with fresh_topic(kafka) as topic, KafkaProxy(kafka) as proxy:
+        async with Publisher(proxy.settings, timeout_seconds=5) as publisher:
             await (await publisher.publish(topic, None, spans([b"0"])))
             lost = await store_without_response(proxy, kafka, topic, publisher.publish(topic, None, spans([b"1"])))
             proxy.refuse()
-            with monkeypatch.context() as patch:
-                patch.setattr(publisher._unacknowledged, "_timeout_seconds", 1)
-                with pytest.raises(PublishError, match="did not acknowledge"):
-                    await lost
-            await eventually(lambda: not any(publisher._producer._waiting))
+            with pytest.raises(PublishError, match="did not acknowledge"):
+                await lost
             proxy.restore()
             await (await publisher.publish(topic, None, spans([b"2"])))
         assert [m.value() for m in read_all(kafka, topic)] == [b"0", b"1", b"2"]
 
 
-async def test_records_are_stored_once_and_in_order_despite_many_reconnects(
-    kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_records_are_stored_once_and_in_order_despite_many_reconnects(kafka: KafkaSettings) -> None:
     rng, count = random.Random(30), 0
-    with fresh_topic(kafka, partitions=3) as topic, proxied(kafka, monkeypatch) as proxy:
+    with fresh_topic(kafka, partitions=3) as topic, KafkaProxy(kafka) as proxy:
         proxy.delay(0.005)
-        async with Publisher(kafka, gapless=True, linger_ms=0) as publisher:
+        async with Publisher(proxy.settings, gapless=True, linger_ms=0) as publisher:
             while proxy.connections < 15:
                 numbers = spans([b"%d" % n for n in range(count, count + rng.randint(1, 50))])
                 count += len(numbers)
@@ -276,3 +262,76 @@ async def test_only_committed_transactions_are_read(kafka: KafkaSettings) -> Non
 
         await eventually(lambda: committed_values().count(b"last") == 2, 60)
         assert committed_values() == [b"first", b"second", b"third", b"last"] * 2
+
+
+@pytest.mark.parametrize("earlier_values", [[], [b"0", b"1"]], ids=["first of its partition", "later"])
+async def test_no_record_follows_one_that_the_broker_rejects(kafka: KafkaSettings, earlier_values: list[bytes]) -> None:
+    values = [*earlier_values, random.Random(1).randbytes(300_000), b"after"]
+    with fresh_topic(kafka, partitions=2, **{"max.message.bytes": "1000"}) as topic, KafkaProxy(kafka) as proxy:
+        async with Publisher(proxy.settings, gapless=True, linger_ms=0) as publisher:
+            await (await publisher.publish(topic, None, spans([b"other", b"other"]), partition=0))
+            proxy.delay(0.1)  # time to send the next batch
+            with pytest.raises(PublishError, match="too large"):
+                await (await publisher.publish(topic, None, spans(values), partition=1))
+            assert publisher.broken.is_set()
+        assert [m.value() for m in read_all(kafka, topic, 2) if m.partition() == 1] == earlier_values
+
+
+@pytest.mark.parametrize("size", [2_000, 9_000_000], ids=["by the broker", "by the client"])
+async def test_transaction_with_a_rejected_record_can_only_be_aborted(kafka: KafkaSettings, size: int) -> None:
+    records = [ProducerRecord(None, b"aborted"), ProducerRecord(None, random.Random(1).randbytes(size))]
+    with fresh_topic(kafka, **{"max.message.bytes": "1000"}) as topic:
+        async with TransactionalPublisher(kafka, topic) as publisher:
+            for _ in range(2):
+                assert "too large" in await publisher.publish_or_abort({topic: records})
+            assert await publisher.publish_or_abort({topic: [ProducerRecord(None, b"committed")]}) is None
+            await publisher.commit()
+            with pytest.raises(PublishError, match="too large"):
+                await (await publisher.publish_records(topic, records))
+            with pytest.raises(PublishError, match="too large"):
+                await publisher.commit()
+        await eventually(lambda: [m.value() for m in read_to_end(kafka, topic, 1)] == [b"committed"])
+
+
+async def test_transactions_may_follow_a_slow_commit_but_not_a_repeated_one(kafka: KafkaSettings) -> None:
+    commits: list[Request] = []
+
+    async def delay_commits_and_drop_the_third(request: Request) -> bool:
+        if request.api_key != END_TXN:
+            return True
+        commits.append(request)
+        await asyncio.sleep(0.6 if len(commits) == 2 else 0)
+        return len(commits) != 3
+
+    with fresh_topic(kafka) as topic, KafkaProxy(kafka) as proxy:
+        proxy.intercept = delay_commits_and_drop_the_third
+        async with TransactionalPublisher(proxy.settings, topic) as publisher:
+            for value in (b"quick", b"slow", b"repeated"):
+                await publisher.publish(topic, None, spans([value]))
+                await publisher.commit()
+            with pytest.raises(PublishError, match="was repeated"):
+                await (await publisher.publish(topic, None, spans([b"next"])))
+        await eventually(lambda: [m.value() for m in read_to_end(kafka, topic, 1)] == [b"quick", b"slow", b"repeated"])
+
+
+@pytest.mark.extended
+async def test_backlog_passes_a_link_that_needs_several_request_timeouts_for_it(kafka: KafkaSettings) -> None:
+    rng = random.Random(1)
+    values = [rng.randbytes(100) for _ in range(20_000)]
+    partitions = np.arange(len(values)) // 10_000
+    with fresh_topic(kafka, partitions=2) as topic, KafkaProxy(kafka) as proxy:
+        proxy.upload_bytes_per_second = 64_000
+        async with Publisher(proxy.settings) as publisher:
+            await publisher.publish(topic, None, spans(values), partition=partitions)
+        assert [m.value() for m in read_all(kafka, topic, 2)] == values
+
+
+@pytest.mark.extended
+async def test_request_without_a_response_is_repeated_after_the_request_timeout(kafka: KafkaSettings) -> None:
+    with fresh_topic(kafka) as topic, KafkaProxy(kafka) as proxy:
+        settings = proxy.settings.model_copy(update={"request_timeout_seconds": 1})
+        async with Publisher(settings, timeout_seconds=kafka.request_timeout_seconds - 1) as publisher:
+            await (await publisher.publish(topic, None, spans([b"0"])))
+            await store_without_response(proxy, kafka, topic, publisher.publish(topic, None, spans([b"1"])))
+            proxy.restore()
+        assert [m.value() for m in read_all(kafka, topic)] == [b"0", b"1"]

@@ -31,8 +31,6 @@ PROVENANCE = frozenset({FROM_HEADER, TIMES_HEADER, AT_HEADER, TIMESTAMP_HEADER})
 
 State = Literal["open", "failed again", "redriven", "discarded"]
 STATES: tuple[State, ...] = ("open", "failed again", "redriven", "discarded")
-# Commands show only warnings and errors of librdkafka.
-QUIET = {"log_level": 4}
 
 
 class DeadLetterError(FluvialError):

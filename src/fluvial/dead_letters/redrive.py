@@ -5,17 +5,16 @@ its open transaction before the marks are read. So committed letters are marked,
 again.
 """
 
+import asyncio
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol, TypeVar
-
-from confluent_kafka import KafkaError, KafkaException, Producer
+from typing import Any, Protocol, TypeVar
 
 from fluvial.dead_letters.external import ExternalLetters
 from fluvial.dead_letters.letters import (
     PROVENANCE,
-    QUIET,
     TOO_LARGE_TO_KEEP,
     DeadLetterError,
     DeadLetterFilter,
@@ -33,16 +32,20 @@ from fluvial.dead_letters.letters import (
 )
 from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.diagnostics import failpoints
+from fluvial.errors import PublishError
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
-from fluvial.transport.admin import admin_client
-from fluvial.transport.connection import librdkafka_producer_config
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.messages import Offsets
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.transactions import TransactionalPublisher
 
 TRANSACTIONAL_ID = "fluvial-dead-letters"
 TRANSACTION_SECONDS = 20.0
 BATCH = 500
 T = TypeVar("T")
+# A record and its topic.
+AddressedRecord = tuple[str, ProducerRecord]
 OPEN: frozenset[str] = frozenset({"open", "failed again"})
 
 
@@ -163,36 +166,30 @@ class DeadLetterHandler:
         self._external = external
         self._marks_topic = kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
         self._now_ms = now_ms
-        self._failed: KafkaError | None = None
         self._facts = TopicConfigs(kafka)
-        self._admin = admin_client(kafka, QUIET)
-        config = (
-            librdkafka_producer_config(kafka)
-            | QUIET
-            | {
-                "transactional.id": kafka.id(TRANSACTIONAL_ID),
-                "transaction.timeout.ms": int(TRANSACTION_SECONDS * 1000),
-                "partitioner": "murmur2_random",
-                "linger.ms": 5,
-            }
-        )
-        self._producer = Producer(config)
+        self._admin = KafkaAdmin.connect(kafka)
+        self._publisher = TransactionalPublisher(kafka, kafka.id(TRANSACTIONAL_ID), timeout_seconds=TRANSACTION_SECONDS)
+        self._runner = asyncio.Runner()
 
     def __enter__(self) -> "DeadLetterHandler":
         """Fence any other redrive or discard, and wait until its last transaction is committed or aborted.
 
         Raises:
-            DeadLetterError: Kafka does not answer, or the topic of the marks is missing.
+            DeadLetterError: Kafka refuses transactions, or the topic of the marks is missing.
+            TransportError: Kafka does not answer.
         """
-        known = self._try("begin", lambda: self._admin.list_topics(timeout=30).topics)
-        if self._marks_topic not in known:
+        if not self._admin.topic_shapes([self._marks_topic]):
             raise DeadLetterError(f"topic {self._marks_topic} does not exist", hint="run `fluvial init`")
-        self._try("begin", lambda: self._producer.init_transactions(30))
+        try:
+            self._run("begin", self._publisher.__aenter__())
+        except BaseException:
+            self._runner.close()
+            raise
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._producer.purge()
-        self._producer.flush(5)
+        with self._runner:
+            self._runner.run(self._publisher.__aexit__(None, None, None))
 
     def redrive(self, letters: Sequence[StoredDeadLetter]) -> dict[str, str]:
         """Send letters of one topic and mark them; return the records that Kafka rejected, with the reasons.
@@ -201,7 +198,8 @@ class DeadLetterHandler:
             DeadLetterError: Kafka does not answer, or another redrive has started; this call sent nothing.
         """
         is_external = self._external is not None and letters[0].record.topic in self._external
-        refused = self._transaction(letters, self._send_events if is_external else self._resend)
+        build_records = self._convert if is_external else self._restore
+        refused = self._commit(record for letter in letters for record in build_records(letter))
         if not refused:
             return {}
         if len(letters) == 1:
@@ -217,94 +215,78 @@ class DeadLetterHandler:
             DeadLetterError: see `redrive`.
         """
         mark = HandledMark("discarded", self._now_ms(), reason)
-        self._transaction(letters, lambda letter: self._put_mark(letter, mark))
+        if refused := self._commit(self._mark(letter, mark) for letter in letters):
+            raise DeadLetterError(
+                f"Kafka rejects the marks of discarded dead letters: {refused}",
+                hint=f"give a shorter reason, or check the settings of {self._marks_topic}",
+            )
 
-    def _resend(self, letter: StoredDeadLetter) -> None:
+    def _restore(self, letter: StoredDeadLetter) -> Iterator[AddressedRecord]:
+        """Yield the original record of a letter, and its mark."""
         now = self._now_ms()
         facts = self._facts.get(letter.record.topic)
-        self._producer.produce(
-            letter.record.topic,
-            value=letter.payload,
-            key=letter.key,
+        record = ProducerRecord(
+            letter.key,
+            letter.payload,
+            tuple(provenance(letter, now)),
             # Into its original partition: there are the other events of its key, whatever partitioner the producer
             # used.
-            partition=letter.record.partition if letter.record.partition < facts.partitions else -1,
+            partition=letter.record.partition if letter.record.partition < facts.partitions else None,
             timestamp=facts.timestamp(letter.record.timestamp, now),
-            headers=list(provenance(letter, now)),
-            on_delivery=self._delivered,
         )
-        self._put_mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
+        yield letter.record.topic, record
+        yield self._mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
 
-    def _send_events(self, letter: StoredDeadLetter) -> None:
-        """Send the events of an external record to the topic of its copy."""
+    def _convert(self, letter: StoredDeadLetter) -> Iterator[AddressedRecord]:
+        """Yield the events of an external record for the topic of its copy, and its mark."""
         assert self._external is not None
-        now, conversion = self._now_ms(), self._external.convert(letter)
+        now = self._now_ms()
+        conversion = self._external.convert(letter)
         if conversion.errors or letter.payload is None:
             raise DeadLetterError(
                 f"{letter.record} cannot be converted: {self._external.failure(letter)}",
                 hint="run it again without --unchecked",
             )
         # The record's own headers may name the schema of its original format.
-        headers = [header for header in provenance(letter, now) if header[0] in PROVENANCE]
+        headers = tuple(header for header in provenance(letter, now) if header[0] in PROVENANCE)
         topic = letter.record.topic.removesuffix(SOURCE_SUFFIX)
         for key, value in zip(conversion.events.keys.tolist(), conversion.events.values.tolist(), strict=True):
-            self._producer.produce(topic, value=value, key=key, headers=headers, on_delivery=self._delivered)
-        self._put_mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
+            yield topic, ProducerRecord(key, value, headers)
+        yield self._mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
 
-    def _put_mark(self, letter: StoredDeadLetter, mark: HandledMark) -> None:
-        self._producer.produce(
-            self._marks_topic, mark_value(mark), mark_key(letter.record), on_delivery=self._delivered
-        )
+    def _mark(self, letter: StoredDeadLetter, mark: HandledMark) -> AddressedRecord:
+        return self._marks_topic, ProducerRecord(mark_key(letter.record), mark_value(mark))
 
-    def _delivered(self, error: KafkaError | None, _: object) -> None:
-        if error is not None and self._failed is None:
-            self._failed = error
+    def _commit(self, records: Iterable[AddressedRecord]) -> str | None:
+        """Commit records in one transaction. If Kafka rejects one, commit nothing and return the reason."""
+        records_by_topic: dict[str, list[ProducerRecord]] = defaultdict(list)
+        for topic, record in records:
+            records_by_topic[topic].append(record)
+        # Marks come last, so that no stray commit request can store them without their records.
+        records_by_topic[self._marks_topic] = records_by_topic.pop(self._marks_topic, [])
+        return self._run("commit a transaction", self._publish(records_by_topic))
 
-    def _transaction(self, letters: Sequence[StoredDeadLetter], put: Callable[[StoredDeadLetter], None]) -> str | None:
-        """Commit the records that ``put`` produces. If Kafka rejects one, commit nothing and return the reason."""
-        self._failed = None
-        self._try("begin a transaction", self._producer.begin_transaction)
-        try:
-            for letter in letters:
-                put(letter)
-                self._producer.poll(0)
-            self._producer.flush(TRANSACTION_SECONDS)
-        except KafkaException as e:
-            self._failed = e.args[0]
-        if self._failed is not None and self._failed.code() in (
-            KafkaError.MSG_SIZE_TOO_LARGE,
-            KafkaError.INVALID_TIMESTAMP,
-            KafkaError.INVALID_RECORD,
-        ):
-            why = str(self._failed.str())
-            self._try("abort a transaction", lambda: self._producer.abort_transaction(30))
-            return why
+    async def _publish(self, records_by_topic: Mapping[str, Sequence[ProducerRecord]]) -> str | None:
+        if reason := await self._publisher.publish_or_abort(records_by_topic):
+            return reason
         failpoints.hit("dead-letters.before-commit")
-        self._try("commit a transaction", lambda: self._producer.commit_transaction(30))
+        await self._publisher.commit()
         failpoints.hit("dead-letters.after-commit")
         return None
 
-    def _try(self, what: str, call: Callable[[], T]) -> T:
-        deadline = time.monotonic() + 60
-        while True:
-            try:
-                return call()
-            except KafkaException as e:
-                error = e.args[0]
-                if error.code() in (KafkaError._FENCED, KafkaError.PRODUCER_FENCED, KafkaError.INVALID_PRODUCER_EPOCH):
-                    raise DeadLetterError(
-                        "another redrive or discard has replaced this one, or Kafka was unreachable for more than "
-                        f"{TRANSACTION_SECONDS:.0f} s",
-                        hint="sent records are marked; run it again after the other command, or when Kafka answers",
-                    ) from None
-                if error.retriable() and time.monotonic() < deadline:
-                    continue
-                if error.txn_requires_abort():
-                    self._producer.abort_transaction(30)
+    def _run(self, what: str, step: Coroutine[Any, Any, T]) -> T:
+        try:
+            return self._runner.run(step)
+        except PublishError as e:
+            if self._publisher.is_fenced:
                 raise DeadLetterError(
-                    f"cannot {what}: {error.str()}",
-                    hint="run it again: it continues after the last committed transaction",
+                    "another redrive or discard has replaced this one, or Kafka was unreachable for more than "
+                    f"{TRANSACTION_SECONDS:.0f} s",
+                    hint="sent records are marked; run it again after the other command, or when Kafka answers",
                 ) from None
+            raise DeadLetterError(
+                f"cannot {what}: {e.message}", hint="run it again: it continues after the last committed transaction"
+            ) from None
 
 
 def limit_rate(

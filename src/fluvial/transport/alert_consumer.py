@@ -15,6 +15,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.fetch import FinishedPrefix
+from fluvial.transport.topic_creation import forbid_topic_creation
 
 log = logging.getLogger(__name__)
 
@@ -73,6 +74,7 @@ class AlertConsumer(ConsumerRebalanceListener):  # type: ignore[misc]
         except KafkaError as e:
             await self.consumer.stop()
             raise TransportError(f"no answer from Kafka: {e}", hint="check it with `fluvial status`") from None
+        forbid_topic_creation(self.consumer)
         correct_committed_offsets(self.consumer._coordinator)
         self.consumer.subscribe([self._topic], listener=self)
         tasks = [asyncio.create_task(t) for t in (self._fetch(), self._deliverer.run(), self._commit_often())]

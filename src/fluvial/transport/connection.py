@@ -190,8 +190,8 @@ def _provider(name: str) -> Callable[[], Token]:
     return request
 
 
-# librdkafka's limit of a batch; a smaller request limit lowers it.
-BATCH_BYTES = 1_000_000
+# The most bytes in a batch of several records. A batch is repeated as a whole, so on a slow link it must fit into the timeout.
+BATCH_BYTES = 256 << 10
 EVENT_HUBS = ".servicebus.windows.net"
 # The default of aiokafka and Faust. librdkafka closes no connections by default.
 AIOKAFKA_IDLE_MS = 540_000
@@ -210,6 +210,8 @@ def librdkafka_config(kafka: KafkaSettings) -> dict[str, Any]:
         "bootstrap.servers": kafka.brokers,
         "security.protocol": kafka.security_protocol,
         "logger": logging.getLogger(KAFKA_CLIENT),
+        # By default, a broker creates any topic that a producer or an admin client asks about.
+        "allow.auto.create.topics": False,
     }
     if kafka.idle_seconds is not None:
         config["connections.max.idle.ms"] = int(1000 * kafka.idle_seconds)
@@ -233,12 +235,18 @@ def librdkafka_config(kafka: KafkaSettings) -> dict[str, Any]:
 
 
 def librdkafka_producer_config(kafka: KafkaSettings) -> dict[str, Any]:
-    """Return connection, compression and size limits of a confluent-kafka producer."""
+    """Return connection, compression, size limits and timeouts of a confluent-kafka producer."""
+    timeout_ms = int(1000 * kafka.request_timeout_seconds)
     return {
         **librdkafka_config(kafka),
         "compression.type": kafka.compression,
         "message.max.bytes": kafka.max_request_bytes,
-        "batch.size": min(BATCH_BYTES, kafka.max_request_bytes),
+        "batch.size": BATCH_BYTES,
+        "socket.timeout.ms": timeout_ms,
+        "socket.connection.setup.timeout.ms": timeout_ms,
+        # A broker gives up waiting for replicas before the producer gives up the broker.
+        "request.timeout.ms": timeout_ms * 4 // 5,
+        "reconnect.backoff.max.ms": 1000,
     }
 
 

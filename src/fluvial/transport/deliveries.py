@@ -4,6 +4,7 @@ import asyncio
 import time
 from collections import deque
 from collections.abc import Callable, Generator
+from dataclasses import dataclass
 from typing import Any
 
 from fluvial.errors import PublishError
@@ -13,6 +14,7 @@ class Delivery:
     """The outcome of one `Publisher.publish`; await it.
 
     ``broker_ms`` is then the timestamp that the broker has set for one of the records (epoch ms); None if producers set them.
+    If the batch was repeated, the broker reports the stored timestamp whoever has set it.
 
     Raises:
         PublishError: a record was not acknowledged; it may or may not be in the log.
@@ -62,50 +64,21 @@ class Delivery:
                 self.future.set_result(None)
 
 
+@dataclass(slots=True, eq=False)
 class DeliveryChunk:
-    """The records of a delivery that were admitted together. ``settle`` is called when all of them have an outcome.
+    """The records of a delivery that were admitted together.
 
-    ``on_failure`` is called when some fail, before that.
+    Attributes:
+        open: the number of records without an outcome.
+        error: the reason for the first of the ``failed`` records.
     """
 
-    __slots__ = ("bytes", "delivery", "error", "failed", "on_failure", "open", "records", "settle")
-
-    def __init__(
-        self,
-        settle: Callable[["DeliveryChunk"], None],
-        on_failure: Callable[["DeliveryChunk"], None],
-        delivery: Delivery,
-        records: int,
-        size: int,
-    ) -> None:
-        self.settle = settle
-        self.on_failure = on_failure
-        self.delivery = delivery
-        self.records = self.open = records
-        self.bytes = size
-        self.failed = 0
-        self.error: str | None = None
-
-    def acknowledge(self, records: int) -> None:
-        """Count records that are in the log. This has no effect after the chunk was given up."""
-        if self.open:
-            self.open -= records
-            if not self.open:
-                self.settle(self)
-
-    def fail(self, records: int, why: str) -> None:
-        """Count records that were not acknowledged. This has no effect after the chunk was given up."""
-        if self.open:
-            self.open -= records
-            self.failed += records
-            self.error = self.error or why
-            if not self.open:
-                self.settle(self)
-            self.on_failure(self)
-
-    def give_up(self, why: str) -> None:
-        """Count all records without an outcome as failed."""
-        self.fail(self.open, why)
+    delivery: Delivery
+    records: int
+    bytes: int
+    open: int
+    failed: int = 0
+    error: str | None = None
 
 
 class UnacknowledgedChunks:
@@ -139,11 +112,6 @@ class UnacknowledgedChunks:
         if self._chunks and now - self._chunks[0][0] > self._timeout_seconds:
             return self._chunks[0][1]
         return None
-
-    def give_up(self, why: str) -> None:
-        """Report all waiting records as failed."""
-        while self._chunks:
-            self._chunks.popleft()[1].give_up(why)
 
     def _advance(self) -> float:
         checked_at = self._clock()

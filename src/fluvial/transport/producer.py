@@ -1,393 +1,246 @@
-"""Send record batches to the leaders of their partitions, and again until they have an outcome.
+"""The thread that owns a publisher's confluent-kafka producer: it passes records on, and collects their delivery reports.
 
-Everything runs on the caller's event loop. Each broker has one request at a time, with a batch for every partition that has
-records, so requests grow when the broker or the process is busy. `fluvial.transport.publisher` limits how long records wait.
+The event loop cannot do that: polling also requests OAuth tokens, and waits for the GIL once for each record.
 """
 
 import asyncio
-import itertools
-import random
+import contextlib
+import logging
+import queue
+import threading
+import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice, repeat
+from operator import length_hint
 from typing import Any
 
-import numpy as np
-from aiokafka.protocol.metadata import MetadataRequest
-from aiokafka.protocol.produce import ProduceRequest
-from confluent_kafka import KafkaError
+from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, KafkaError, KafkaException, Message, Producer
 
-from fluvial.columnar.records import I64
-from fluvial.diagnostics import failpoints
-from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.brokers import (
-    MAX_BACKOFF_SECONDS,
-    REQUEST_SECONDS,
-    Broker,
-    Brokers,
-    NoResponseError,
-    backoff_seconds,
-    describe_code,
-)
-from fluvial.transport.connection import BATCH_BYTES
+from fluvial.transport.connection import librdkafka_producer_config
 from fluvial.transport.deliveries import DeliveryChunk
-from fluvial.transport.outgoing import (
-    OutgoingRecords,
-    choose_partitions,
-    compile_writing_kernels,
-    encode_batch,
-    split_by_partition,
-)
-from fluvial.transport.sequences import Identities, PartitionQueue, Run, SealedBatch
+from fluvial.transport.outgoing import BY_KEY, NOW, OutgoingRecords
 
-ALL_REPLICAS = -1
-# A broker gives up waiting for replicas before the producer gives up the broker, so that the other partitions get an answer.
-REPLICATION_MS = int(800 * REQUEST_SECONDS)
-# A request with so many bytes is worth sending without waiting for more; with the second number, worth a thread for encoding.
-FULL_REQUEST_BYTES, THREAD_BYTES = 256 << 10, 256 << 10
-# What a batch adds to a request at most, besides its records: its header, and the name of its topic.
-BATCH_OVERHEAD_BYTES = 400
-# Metadata are requested at least this often, to notice new partitions.
-METADATA_SECONDS = 300.0
+log = logging.getLogger(__name__)
+
+# New records wait at most this long while the thread waits for delivery reports.
+POLL_SECONDS = 0.005
+# Without records, the producer is still polled for its log and for new tokens.
+IDLE_POLL_SECONDS = 0.5
 # Not all brokers know a new topic at once, and a broker that has just started may know none.
 MISSING_SECONDS = 30.0
+# Other threads can get the GIL after so many records.
+RECORDS_PER_TURN = 4_096
+CLOSED = "the publisher was closed"
 
-_STORED = frozenset({0, KafkaError.DUPLICATE_SEQUENCE_NUMBER})
-# After these, the producer and the log disagree about what was written.
-_FATAL = frozenset(
-    {KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, KafkaError.INVALID_PRODUCER_EPOCH, KafkaError.PRODUCER_FENCED}
-)
-_TEMPORARY = frozenset(
-    {
-        KafkaError.UNKNOWN_TOPIC_OR_PART,
-        KafkaError.LEADER_NOT_AVAILABLE,
-        KafkaError.NOT_LEADER_FOR_PARTITION,
-        KafkaError.REQUEST_TIMED_OUT,
-        KafkaError.BROKER_NOT_AVAILABLE,
-        KafkaError.REPLICA_NOT_AVAILABLE,
-        KafkaError.NETWORK_EXCEPTION,
-        KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
-        KafkaError.COORDINATOR_NOT_AVAILABLE,
-        KafkaError.NOT_COORDINATOR,
-        KafkaError.NOT_ENOUGH_REPLICAS,
-        KafkaError.NOT_ENOUGH_REPLICAS_AFTER_APPEND,
-        KafkaError.CONCURRENT_TRANSACTIONS,
-        KafkaError.KAFKA_STORAGE_ERROR,
-        KafkaError.FENCED_LEADER_EPOCH,
-        KafkaError.UNKNOWN_LEADER_EPOCH,
-        KafkaError.THROTTLING_QUOTA_EXCEEDED,
-    }
-)
+ReportCallback = Callable[[KafkaError | None, Message], None]
 
 
-@dataclass(slots=True)
-class _Topic:
-    """``unrouted`` has the records that wait for metadata, and ``count`` is the number of partitions in the newest ones."""
-
-    name: str
-    count: int = 0
-    partitions: list[PartitionQueue] = field(default_factory=list)
-    unrouted: deque[tuple[DeliveryChunk, OutgoingRecords, I64]] = field(default_factory=deque)
-    missing_since: float | None = None
+class ProducerStoppedError(Exception):
+    """Ends the thread; its argument is the reason."""
 
 
-@dataclass(slots=True)
-class _Turn:
-    """When a leader may get its next request: a full one from ``not_before``, any other also not before ``linger_until``."""
+@dataclass(frozen=True, slots=True)
+class ProducerOptions:
+    """What a `Publisher` tells its thread. Both callbacks run on the event loop.
 
-    is_busy: bool = False
-    not_before: float = 0.0
-    linger_until: float = 0.0
-
-
-class BatchProducer:
-    """Writes the records of each partition once and in order. ``on_fatal`` is called with the reason if it cannot go on.
-
-    Requests to a broker are ``linger_seconds`` apart, unless they are full.
+    Attributes:
+        on_settled: gets chunks whose records all have an outcome.
+        on_stopped: gets the reason when the thread has ended. Other chunks will get no outcome.
     """
 
-    def __init__(
-        self,
-        kafka: KafkaSettings,
-        brokers: Brokers,
-        identities: Identities,
-        linger_seconds: float,
-        on_fatal: Callable[[str], None],
-    ) -> None:
+    kafka: KafkaSettings
+    timeout_seconds: float
+    linger_ms: int
+    on_settled: Callable[[Sequence[DeliveryChunk]], None]
+    on_stopped: Callable[[str], None]
+
+
+class ProducerThread:
+    """Writes the records of each partition once and in order, and continues after records that have failed.
+
+    Public methods are called on the event loop, and the others on the thread.
+
+    Raises:
+        SettingsError: a setting is missing, contradicts another, or names a file that cannot be read.
+    """
+
+    def __init__(self, options: ProducerOptions) -> None:
+        self._options = options
+        self._config: dict[str, Any] = librdkafka_producer_config(options.kafka) | {
+            "acks": "all",
+            "enable.idempotence": True,
+            "partitioner": "murmur2_random",
+            "linger.ms": options.linger_ms,
+            "message.timeout.ms": int(1000 * options.timeout_seconds),
+            "topic.metadata.propagation.max.ms": int(1000 * MISSING_SECONDS),
+            # No limits: the publisher waits for capacity, whereas a full queue would refuse records.
+            "queue.buffering.max.messages": 0,
+            "queue.buffering.max.kbytes": 2**31 - 1,
+        }
         self._loop = asyncio.get_running_loop()
-        self._brokers = brokers
-        self._identities = identities
-        self._linger_seconds = linger_seconds
-        self._on_fatal = on_fatal
-        self._compression = kafka.compression
-        self._request_bytes = kafka.max_request_bytes
-        self._batch_bytes = min(BATCH_BYTES, kafka.max_request_bytes) - BATCH_OVERHEAD_BYTES
-        self._topics: dict[str, _Topic] = {}
-        # The partitions with records, in the order of their turns.
-        self._waiting: dict[PartitionQueue, None] = {}
-        self._turns: dict[Broker, _Turn] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._timer: asyncio.TimerHandle | None = None
-        self._keyless = itertools.count(random.getrandbits(16))
-        self._is_stopped = self._is_refreshing = False
-        self._refreshed_at = float("-inf")
-        self._recent_refreshes = 0
+        self._thread = threading.Thread(target=self._run, name="fluvial-publisher", daemon=True)
+        self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._settled_chunks: list[DeliveryChunk] = []
+        self._stop_reason: str | None = None
+        self._last_sent_at = float("-inf")
+        self._skips_linger = False
 
-    def send(self, chunk: DeliveryChunk, records: OutgoingRecords, rows: I64) -> None:
-        """Queue at least one row; the chunk gets their outcome."""
-        name = chunk.delivery.topic
-        topic = self._topics.get(name)
-        if topic is None:
-            topic = self._topics[name] = _Topic(name)
-            self._recent_refreshes = 0
-        if topic.unrouted or not self._route(topic, chunk, records, rows):
-            topic.unrouted.append((chunk, records, rows))
-        self._dispatch_at(self._loop.time())
+    def start(self) -> None:
+        """Connect in the background."""
+        self._thread.start()
 
-    def drop_given_up(self) -> None:
-        """Free the records that have been reported as failed."""
-        for topic in self._topics.values():
-            while topic.unrouted and not topic.unrouted[0][0].open:
-                topic.unrouted.popleft()
-        for partition in self._waiting:
-            partition.drop_given_up(self._identities)
+    def send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
+        """Queue at least one record. The chunk gets their outcome, and only the thread may change it."""
+        self._jobs.put(partial(self._send, chunk, records))
+        now = time.monotonic()
+        if now > self._last_sent_at + self._options.linger_ms / 1000:  # after a pause, no others are likely to follow
+            self.hurry()
+        self._last_sent_at = now
 
-    def stop(self) -> None:
-        """Send nothing any more."""
-        self._is_stopped = True
-        if self._timer is not None:
-            self._timer.cancel()
-        for task in self._tasks:
-            task.cancel()
+    def hurry(self) -> None:
+        """Send the queued records without waiting for others."""
+        self._jobs.put(self._skip_linger)
 
-    async def close(self) -> None:
-        """Stop, and wait until all tasks have ended."""
-        self.stop()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+    def stop(self, why: str) -> None:
+        """Drop all records and end the thread, for the first reason given. The thread may call this too."""
+        self._stop_reason = self._stop_reason or why
+        self._jobs.put(self._raise_if_stopped)
 
-    def _route(self, topic: _Topic, chunk: DeliveryChunk, records: OutgoingRecords, rows: I64) -> bool:
-        """Add records to the queues of their partitions; return False, and add none, if one of these is unknown."""
-        if not topic.count:
-            return False
-        numbers = choose_partitions(records, rows, topic.count, self._keyless_partition(topic))
-        if records.partitions is not None and not 0 <= numbers.min() <= numbers.max() < topic.count:
-            return False
-        for number, run_rows, size in split_by_partition(records, rows, numbers, self._batch_bytes):
-            partition = topic.partitions[number]
-            partition.append(Run(chunk, records, run_rows, size))
-            self._waiting[partition] = None
-        return True
-
-    def _keyless_partition(self, topic: _Topic) -> int:
-        """Return a partition for records without a key, if possible an available one."""
-        first = next(self._keyless)
-        for number in range(first, first + topic.count):
-            leader = topic.partitions[number % topic.count].leader
-            if leader is not None and not leader.failures:
-                return number % topic.count
-        return first % topic.count
-
-    def _dispatch_at(self, when: float) -> None:
-        if self._is_stopped or (self._timer is not None and self._timer.when() <= when):
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = self._loop.call_at(when, self._dispatch)
-
-    def _dispatch(self) -> None:
-        """Start the requests that are due."""
-        self._timer, now = None, self._loop.time()
-        self._waiting = {partition: None for partition in self._waiting if partition}
-        lacks_metadata = any(topic.unrouted for topic in self._topics.values())
-        by_leader: dict[Broker, list[PartitionQueue]] = {}
-        for partition in self._waiting:
-            leader = partition.leader
-            lacks_metadata |= leader is None or leader.failures > 0
-            if leader is not None and not partition.is_sending:
-                by_leader.setdefault(leader, []).append(partition)
-        for leader, partitions in by_leader.items():
-            turn = self._turns.setdefault(leader, _Turn())
-            if turn.is_busy:
-                continue
-            is_full = sum(partition.queued_bytes for partition in partitions) >= FULL_REQUEST_BYTES
-            due = turn.not_before if is_full else max(turn.not_before, turn.linger_until)
-            if due > now:
-                self._dispatch_at(due)
-            else:
-                turn.is_busy = True
-                # While a leader does not accept the connection, its partitions stay free for a successor.
-                self._start(self._serve(leader, turn, self._take(leader, partitions) if leader.is_connected else []))
-        is_outdated = bool(self._waiting) and now >= self._refreshed_at + METADATA_SECONDS
-        if (lacks_metadata or is_outdated) and not self._is_refreshing:
-            self._refresh_when_due(now)
-
-    def _take(self, leader: Broker, partitions: list[PartitionQueue]) -> list[PartitionQueue]:
-        """Seal the batches of a request, and return their partitions."""
-        # On a slow network, a large request may have been the reason for the last failure.
-        room = self._batch_bytes if leader.failures else self._request_bytes
-        chosen: list[PartitionQueue] = []
-        for partition in partitions:
-            room -= partition.seal(self._batch_bytes).size + BATCH_OVERHEAD_BYTES
-            if room < 0 and chosen:
-                break
-            chosen.append(partition)
-            partition.is_sending = True
-            self._waiting[partition] = self._waiting.pop(partition)
-        return chosen
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        task = self._loop.create_task(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._on_fatal(error.message if isinstance(error, PublishError) else repr(error))
-        self._dispatch_at(self._loop.time())
-
-    async def _serve(self, leader: Broker, turn: _Turn, partitions: list[PartitionQueue]) -> None:
-        """Send the batches of some partitions to their leader; without any, only connect."""
+    def _run(self) -> None:
         try:
-            if not partitions:
-                await leader.request()
+            self._client = Producer(self._config)
+            try:
+                self._serve()
+            finally:
+                self._client.purge()
+                # Only its report frees the callback of a record.
+                with contextlib.suppress(KafkaException):
+                    self._client.poll(0)
+                del self._client
+        except ProducerStoppedError as e:
+            why = str(e)
+        except KafkaException as e:
+            why = self._describe_fatal(e.args[0])
+        except Exception as e:
+            log.exception("the publisher has failed")
+            why = repr(e)
+        self._call_on_loop(partial(self._options.on_stopped, why))
+
+    def _serve(self) -> None:
+        while True:
+            if not len(self._client):
+                with contextlib.suppress(queue.Empty):
+                    self._jobs.get(timeout=IDLE_POLL_SECONDS)()
+            for _ in range(self._jobs.qsize()):
+                self._raise_if_stopped()
+                self._jobs.get()()
+            self._poll()
+
+    def _skip_linger(self) -> None:
+        self._skips_linger = True
+
+    def _poll(self) -> None:
+        """Wait briefly for delivery reports, and pass the chunks that they complete to the event loop."""
+        self._raise_if_stopped()
+        if self._skips_linger:
+            self._skips_linger = self._client.flush(POLL_SECONDS) > 0
+        else:
+            self._client.poll(POLL_SECONDS if len(self._client) and self._jobs.empty() else 0)
+        if self._settled_chunks:
+            self._report_settled()
+        self._raise_if_stopped()
+
+    def _report_settled(self) -> None:
+        self._call_on_loop(partial(self._options.on_settled, self._settled_chunks))
+        self._settled_chunks = []
+
+    def _raise_if_stopped(self) -> None:
+        if self._stop_reason is not None:
+            raise ProducerStoppedError(self._stop_reason)
+
+    def _call_on_loop(self, callback: Callable[[], None]) -> None:
+        try:
+            self._loop.call_soon_threadsafe(callback)
+        except RuntimeError:  # the loop was closed without leaving the publisher
+            self.stop(CLOSED)
+
+    def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
+        self._produce(chunk, records, repeat(self._new_callback(chunk, 1)))
+
+    def _new_callback(self, chunk: DeliveryChunk, records: int) -> ReportCallback:
+        """Return the callback for delivery reports that each stand for a number of records."""
+
+        def count_report(error: KafkaError | None, message: Message) -> None:
+            if error is not None:
+                self._fail(chunk, error, message.key(), message.partition())
                 return
-            turn.linger_until = self._loop.time() + self._linger_seconds
-            response = await leader.request(await self._build_request(partitions))
-            # The broker reads nothing from a client that has exceeded its quota for this time.
-            turn.not_before = self._loop.time() + response.throttle_time_ms / 1000
-            failpoints.hit("publisher.before-delivery-report")
-            self._settle(partitions, response.topics)
-        except NoResponseError:
-            turn.not_before = self._loop.time() + backoff_seconds(leader.failures)
-        finally:
-            turn.is_busy = False
-            for partition in partitions:
-                partition.is_sending = False
+            chunk.open -= records
+            if not chunk.open:
+                kind, timestamp = message.timestamp()
+                # The response to a repeated batch may lack the time.
+                if kind == TIMESTAMP_LOG_APPEND_TIME and timestamp > 0:
+                    chunk.delivery.broker_ms = timestamp
+                self._settled_chunks.append(chunk)
 
-    async def _build_request(self, partitions: list[PartitionQueue]) -> Any:
-        batches = [p.batch for p in partitions if p.batch is not None and p.batch.body is None]
-        if sum(batch.size for batch in batches) >= THREAD_BYTES:
-            await asyncio.to_thread(self._encode, batches)
-        else:
-            self._encode(batches)
-        await self._identities.prepare(partitions)
-        topics: dict[str, list[tuple[int, bytes]]] = {}
-        for partition in partitions:
-            batch = partition.next_attempt(self._identities.newest)
-            topics.setdefault(partition.topic, []).append((partition.number, batch))
-        return ProduceRequest(self._identities.transactional_id, ALL_REPLICAS, REPLICATION_MS, list(topics.items()))
+        return count_report
 
-    def _encode(self, batches: Sequence[SealedBatch]) -> None:
-        for batch in batches:
-            batch.body = encode_batch([(run.records, run.rows) for run in batch.runs], batch.size, self._compression)
-
-    def _settle(self, partitions: list[PartitionQueue], topics: list[tuple[str, list[tuple[int, ...]]]]) -> None:
-        """Report the outcomes in a response; those of stored batches first, because a failure may stop the producer."""
-        outcomes = {(name, answer[0]): (answer[1], answer[3]) for name, answers in topics for answer in answers}
-        failures = []
-        for partition in partitions:
-            code, log_append_ms = outcomes.get((partition.topic, partition.number), (KafkaError.REQUEST_TIMED_OUT, -1))
-            if code in _STORED:
-                partition.acknowledge(log_append_ms)
-            else:
-                failures.append((partition, code))
-        for partition, code in failures:
-            if code in _FATAL:
-                self._on_fatal(f"{partition.topic}[{partition.number}]: {describe_code(code)}")
-            elif code in _TEMPORARY:
-                partition.leader = None
-            elif code == KafkaError.UNKNOWN_PRODUCER_ID and self._identities.transactional_id is None:
-                # Older brokers forget a producer when retention has deleted its records. The batch was not stored.
-                partition.restart_sequence(self._identities)
-                partition.leader = None
-            else:
-                partition.fail_batch(_describe_rejection(partition, code), self._identities)
-
-    def _refresh_when_due(self, now: float) -> None:
-        """Request metadata. Retries wait for them, so this is also their backoff."""
-        if now > self._refreshed_at + 2 * MAX_BACKOFF_SECONDS:
-            self._recent_refreshes = 0
-        due = self._refreshed_at + backoff_seconds(self._recent_refreshes) if self._recent_refreshes else now
-        if due > now:
-            self._dispatch_at(due)
-        else:
-            self._is_refreshing = True
-            self._recent_refreshes += 1
-            self._start(self._refresh())
-
-    async def _refresh(self) -> None:
-        if self._refreshed_at == float("-inf"):
-            await asyncio.to_thread(compile_writing_kernels)
-        # Only records that were published before the request can be rejected because of its response.
-        earlier = {name: len(topic.unrouted) for name, topic in self._topics.items()}
-        try:
-            response = await self._brokers.any().request(MetadataRequest(list(earlier)))
-        except NoResponseError:
-            return
-        finally:
-            self._is_refreshing, self._refreshed_at = False, self._loop.time()
-        self._brokers.update(response.brokers)
-        for code, name, *_, partitions in response.topics:
-            if name in earlier:
-                leaders = {} if code else {number: leader for _, number, leader, *_ in partitions}
-                self._update_topic(self._topics[name], code, leaders, earlier[name])
-
-    def _update_topic(self, topic: _Topic, code: int, leaders: dict[int, int], earlier_chunks: int) -> None:
-        if leaders:
-            topic.count = max(leaders) + 1
-            topic.partitions += [PartitionQueue(topic.name, n) for n in range(len(topic.partitions), topic.count)]
-        for partition in topic.partitions:
-            partition.leader = self._brokers.leader(leaders.get(partition.number, -1))
-        while leaders and topic.unrouted:
-            chunk, records, rows = topic.unrouted.popleft()
-            earlier_chunks -= 1
-            if not chunk.open or self._route(topic, chunk, records, rows):
-                continue
-            if earlier_chunks < 0:
-                topic.unrouted.appendleft((chunk, records, rows))
-                break
-            self._reject_unknown_partitions(topic, chunk, records, rows)
-        self._fail_missing(topic, code, [p for p in topic.partitions if p.number not in leaders])
-
-    def _reject_unknown_partitions(
-        self, topic: _Topic, chunk: DeliveryChunk, records: OutgoingRecords, rows: I64
+    def _produce(
+        self, chunk: DeliveryChunk, records: OutgoingRecords, callbacks: Iterable[ReportCallback | None]
     ) -> None:
-        numbers = choose_partitions(records, rows, topic.count, 0)
-        is_unknown = (numbers < 0) | (numbers >= topic.count)
-        chunk.fail(int(np.count_nonzero(is_unknown)), f"the topic has no partition {numbers[is_unknown][0]}")
-        if not is_unknown.all():
-            self._route(topic, chunk, records, rows[~is_unknown])
+        """Call `produce` for each record, without running Python code in between."""
+        self._skips_linger = False
+        keys = records.keys.tolist()
+        partitions = [BY_KEY] * len(records) if records.partitions is None else records.partitions.tolist()
+        remaining_values = iter(records.values.tolist())
+        arguments: list[Iterable[Any]] = [repeat(chunk.delivery.topic), remaining_values, keys, partitions, callbacks]
+        produce: Callable[..., None] = self._client.produce
+        if records.timestamps is not None or records.headers is not None:
+            arguments.append(repeat(NOW) if records.timestamps is None else records.timestamps.tolist())
+            arguments.append(repeat([]) if records.headers is None else records.headers)
+            produce = self._produce_with_headers
+        calls = map(produce, *arguments)
+        while length_hint(remaining_values):
+            self._raise_if_stopped()
+            try:
+                deque(islice(calls, RECORDS_PER_TURN), maxlen=0)
+            except KafkaException as e:  # `calls` continues with the next record
+                row = len(records) - length_hint(remaining_values) - 1
+                self._fail(chunk, KafkaError(e.args[0].code()), keys[row], partitions[row])
 
-    def _fail_missing(self, topic: _Topic, code: int, missing: list[PartitionQueue]) -> None:
-        """Fail the records of a topic or of partitions that the metadata deny, or have lacked for too long."""
-        code = code or (KafkaError.UNKNOWN_TOPIC_OR_PART if missing else 0)
-        if code != KafkaError.UNKNOWN_TOPIC_OR_PART:
-            topic.missing_since = None
-            if not code or code in _TEMPORARY:
-                return
-        elif topic.missing_since is None:
-            topic.missing_since = self._loop.time()
-        if topic.missing_since is not None and self._loop.time() < topic.missing_since + MISSING_SECONDS:
-            return
-        for partition in missing:
-            if not partition.is_sending:
-                partition.fail_all(describe_code(code), self._identities)
-        while topic.unrouted and len(missing) == len(topic.partitions):
-            chunk, _, rows = topic.unrouted.popleft()
-            chunk.fail(len(rows), describe_code(code))
+    def _produce_with_headers(self, *arguments: Any) -> None:
+        *leading_arguments, timestamp, headers = arguments
+        produce: Callable[..., None] = self._client.produce
+        produce(*leading_arguments, timestamp=timestamp, headers=headers or None)
+
+    def _fail(self, chunk: DeliveryChunk, error: KafkaError, key: bytes | None, partition: int | None) -> None:
+        """Count a record that librdkafka has refused, or reported as failed."""
+        chunk.error = chunk.error or self._describe_failure(error, chunk.delivery.topic, key, partition)
+        chunk.failed += 1
+        chunk.open -= 1
+        if not chunk.open:
+            self._settled_chunks.append(chunk)
+
+    def _describe_failure(self, error: KafkaError, topic: str, key: bytes | None, partition: int | None) -> str:
+        if error.code() == KafkaError._MSG_TIMED_OUT:
+            return describe_timeout(topic, self._options.timeout_seconds)
+        if error.code() == KafkaError._UNKNOWN_PARTITION and partition not in (None, BY_KEY):
+            return f"the topic has no partition {partition}"
+        # Ticks are the usual records without a key.
+        if error.code() == KafkaError.INVALID_RECORD and key is None:
+            return (
+                f"{error.str()}: a compacted topic rejects records without a key, such as ticks. Compaction also "
+                f"deletes events, so set cleanup.policy=delete on {topic}"
+            )
+        return str(error.str())
+
+    def _describe_fatal(self, error: KafkaError) -> str:
+        return self._stop_reason or f"{KafkaError(error.code()).str()}: {error.str()}"
 
 
-def _describe_rejection(partition: PartitionQueue, code: int) -> str:
-    assert partition.batch is not None
-    # The broker's response does not say why a record is invalid. Ticks are the usual records without a key.
-    if code == KafkaError.INVALID_RECORD and any(
-        (run.records.keys.length[run.rows] < 0).any() for run in partition.batch.runs
-    ):
-        return (
-            f"{describe_code(code)}: a compacted topic rejects records without a key, such as ticks. Compaction also "
-            f"deletes events, so set cleanup.policy=delete on {partition.topic}"
-        )
-    return describe_code(code)
+def describe_timeout(topic: str, seconds: float) -> str:
+    """Return the reason for records that have waited too long."""
+    return f"Kafka did not acknowledge records for {topic} within {seconds:.0f} s"

@@ -4,7 +4,6 @@ A trace travels in a header of the first record of those that are published toge
 """
 
 import asyncio
-import time
 from collections.abc import Mapping, Sequence
 from types import TracebackType
 from typing import Self
@@ -12,22 +11,24 @@ from typing import Self
 import numpy as np
 
 from fluvial.columnar.records import I64, RecordColumns, Spans
+from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import MAX_LINKS, TRACEPARENT, TraceSpan
 from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.brokers import Brokers
 from fluvial.transport.deliveries import Delivery as Delivery
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
+from fluvial.transport.gapless import GaplessProducerThread
 from fluvial.transport.outgoing import OutgoingRecords, from_columns, from_records
 from fluvial.transport.outgoing import ProducerRecord as ProducerRecord
-from fluvial.transport.producer import BatchProducer
+from fluvial.transport.producer import CLOSED, ProducerOptions, ProducerThread, describe_timeout
 from fluvial.transport.record_batches import header_value
-from fluvial.transport.sequences import Identities
 
 MAX_IN_FLIGHT_BYTES = 128 << 20
 TIMEOUT_SECONDS = 120.0
 LINGER_MS = 20
 DRAIN_SECONDS = 10.0
+# librdkafka cannot be interrupted everywhere, for example while it resolves a host name.
+CLOSE_SECONDS = 5.0
 # How often the age of unacknowledged records is checked.
 CHECK_SECONDS = 0.25
 
@@ -35,13 +36,13 @@ CHECK_SECONDS = 0.25
 class Publisher:
     """Publishes columns of records: acks=all, idempotent, partitioned like Java (murmur2), with a limited number in flight.
 
-    Use it as an async context manager; leaving it waits for all records in flight. Records are sent while the event loop runs.
+    Use it as an async context manager; leaving it waits for all records in flight.
     ``broken`` is set when nothing can be published any more (`fatal`). ``max_in_flight`` limits the number of unacknowledged
     records, whose size is limited to 128 MiB. A record that is not acknowledged within ``timeout_seconds`` has failed.
-    Small requests to a broker are at least ``linger_ms`` apart, so a record waits at most that long for others.
+    A record waits at most ``linger_ms`` for others of its partition, and not at all after a pause of that length.
 
-    ``gapless``: after a record has failed, no later one reaches the log. Everything that is still queued fails as well, and the
-    publisher is `fatal`. This is for records whose order matters to their readers.
+    ``gapless``: after a record has failed, no later one reaches its partition. Everything that is still queued fails as well,
+    and the publisher is `fatal`. This is for records whose order matters to their readers.
 
     Raises:
         PublishError: on leaving, if a record was not acknowledged and its `Delivery` was not awaited.
@@ -56,14 +57,11 @@ class Publisher:
         timeout_seconds: float = TIMEOUT_SECONDS,
         linger_ms: int = LINGER_MS,
     ) -> None:
-        self._kafka = kafka
+        self._options = ProducerOptions(kafka, timeout_seconds, linger_ms, self._on_settled, self._on_stopped)
         self._gapless = gapless
-        self._timeout_seconds = timeout_seconds
-        self._linger_seconds = linger_ms / 1000
         self._max_in_flight = max_in_flight
-        self._chunk = max(1, max_in_flight // 4)
-        self._brokers = Brokers(kafka)
-        self._identities = Identities(self._brokers)
+        self._chunk_records = max(1, max_in_flight // 4)
+        self._chunks: set[DeliveryChunk] = set()
         self._fatal: str | None = None
         self._records = 0
         self._bytes = 0
@@ -76,10 +74,15 @@ class Publisher:
         self._room = asyncio.Event()
         self.broken = asyncio.Event()
         self._admission = asyncio.Lock()
-        self._producer = BatchProducer(self._kafka, self._brokers, self._identities, self._linger_seconds, self._stop)
-        self._unacknowledged = UnacknowledgedChunks(self._timeout_seconds)
+        self._stopped: asyncio.Future[None] = self._loop.create_future()
+        self._unacknowledged = UnacknowledgedChunks(self._options.timeout_seconds)
         self._is_closed = False
+        self._producer = self._new_producer()
+        self._producer.start()
         return self
+
+    def _new_producer(self) -> ProducerThread:
+        return GaplessProducerThread(self._options) if self._gapless else ProducerThread(self._options)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
@@ -121,11 +124,11 @@ class Publisher:
         Raises:
             PublishError: the publisher is `fatal`, so nothing more can be published.
         """
-        return await self._publish(topic, from_columns(keys, values, _now_ms(), partition, timestamps, headers))
+        return await self._publish(topic, from_columns(keys, values, partition, timestamps, headers))
 
     async def publish_records(self, topic: str, records: Sequence[ProducerRecord]) -> Delivery:
         """Pass a few single records to the producer; otherwise like `publish`."""
-        return await self._publish(topic, from_records(records, _now_ms()))
+        return await self._publish(topic, from_records(records))
 
     async def flush(self) -> None:
         """Wait until everything published so far is acknowledged.
@@ -134,9 +137,11 @@ class Publisher:
             PublishError: some of it was not, and its `Delivery` was not awaited.
         """
         if self._pending:
+            self._producer.hurry()
             await asyncio.wait([d.future for d in self._pending])
-        unseen, self._failures = [d for d in self._failures if not d.awaited], []
-        for delivery in unseen:
+        unreported_failures = [d for d in self._failures if not d.awaited]
+        self._failures = []
+        for delivery in unreported_failures:
             await delivery
 
     async def flush_or_abandon(self, within_seconds: float) -> None:
@@ -147,7 +152,7 @@ class Publisher:
         if self._pending:
             await asyncio.wait([d.future for d in self._pending], timeout=within_seconds)
         for delivery in list(self._pending):
-            delivery.fail("the publisher was closed")
+            delivery.fail(CLOSED)
 
     def _begin(self, topic: str, records: int) -> Delivery:
         if self._fatal is not None:
@@ -180,74 +185,67 @@ class Publisher:
             # These records will never be sent: without this, `flush`, and with it the shutdown, would wait for them indefinitely.
             delivery.fail("publishing was cancelled")
             raise
-        return DeliveryChunk(self._settle, self._on_failure, delivery, records, size)
+        chunk = DeliveryChunk(delivery, records, size, open=records)
+        self._chunks.add(chunk)
+        return chunk
 
     async def _publish(self, topic: str, records: OutgoingRecords) -> Delivery:
         delivery = self._begin(topic, len(records))
-        for first in range(0, len(records), self._chunk):
-            sizes = records.sizes[first : first + self._chunk]
-            chunk = await self._admit(delivery, len(sizes), int(sizes.sum()))
-            self._send(chunk, records, np.arange(first, first + len(sizes)))
+        for part in records.split(self._chunk_records):
+            self._send(await self._admit(delivery, len(part), part.count_bytes()), part)
         return delivery
 
-    def _send(self, chunk: DeliveryChunk, records: OutgoingRecords, rows: I64) -> None:
+    def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         if self._fatal is not None or self._is_closed:
-            chunk.give_up(self._fatal or "the publisher was closed")
+            self._settle(chunk, chunk.records, self._fatal or CLOSED)
             return
-        self._unacknowledged.add(chunk)
-        if self._next_check is None:
-            self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)
-        if chunk.bytes > self._kafka.max_request_bytes:
-            sizes = records.sizes[rows]
-            rows = rows[sizes <= self._kafka.max_request_bytes]
-            if len(rows) < len(sizes):
-                chunk.fail(len(sizes) - len(rows), f"a record of {sizes.max()} bytes is too large")
-        if chunk.open:
-            self._producer.send(chunk, records, rows)
-
-    def _settle(self, chunk: DeliveryChunk) -> None:
-        self._records -= chunk.records
-        self._bytes -= chunk.bytes
-        chunk.delivery.settle(chunk.records, chunk.failed, chunk.error)
-        self._room.set()
+        self._producer.send(chunk, records)
+        if self._gapless:  # otherwise, librdkafka lets records expire
+            self._unacknowledged.add(chunk)
+            if self._next_check is None:
+                self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
-        while (chunk := self._unacknowledged.overdue()) is not None:
-            why = f"Kafka did not acknowledge records for {chunk.delivery.topic} within {self._timeout_seconds:.0f} s"
-            if self._gapless:
-                self._stop(why)
-            chunk.give_up(why)
-        self._producer.drop_given_up()
-        self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts) if self._unacknowledged else None
+        self._next_check = None
+        if (chunk := self._unacknowledged.overdue()) is not None:
+            self._producer.stop(describe_timeout(chunk.delivery.topic, self._options.timeout_seconds))
+        elif self._unacknowledged:
+            self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)
 
-    def _on_failure(self, chunk: DeliveryChunk) -> None:
-        if self._gapless and not self._is_closed:
-            self._stop(f"a record for {chunk.delivery.topic} failed: {chunk.error}")
+    def _on_settled(self, chunks: Sequence[DeliveryChunk]) -> None:
+        failpoints.hit("publisher.before-delivery-report")
+        for chunk in chunks:
+            self._settle(chunk, chunk.failed, chunk.error)
 
-    def _stop(self, why: str) -> None:
-        """Send and accept no more records, for the first reason given."""
-        if self._fatal is None:
+    def _settle(self, chunk: DeliveryChunk, failed: int, error: str | None) -> None:
+        if chunk in self._chunks:
+            self._chunks.remove(chunk)
+            self._records -= chunk.records
+            self._bytes -= chunk.bytes
+            chunk.delivery.settle(chunk.records, failed, error)
+            self._room.set()
+
+    def _on_stopped(self, why: str) -> None:
+        if not self._is_closed:
             self._fatal = why
-            self._producer.stop()
-            self._unacknowledged.give_up(why)
             self.broken.set()
+        self._give_up(why)
+        self._stopped.set_result(None)
+
+    def _give_up(self, why: str) -> None:
+        """Report the records of all unsettled chunks as failed."""
+        if self._next_check is not None:
+            self._next_check.cancel()
+        for chunk in list(self._chunks):
+            self._settle(chunk, chunk.records, why)
 
     async def _close(self) -> None:
         self._is_closed = True
-        self._producer.stop()
-        if self._next_check is not None:
-            self._next_check.cancel()
-        self._unacknowledged.give_up("the publisher was closed")
+        self._producer.stop(CLOSED)
+        self._give_up(CLOSED)
         for delivery in list(self._pending):
-            delivery.abandon("the publisher was closed")
-        try:
-            await self._producer.close()
-        finally:
-            await self._brokers.close()
-
-
-def _now_ms() -> int:
-    return time.time_ns() // 1_000_000
+            delivery.abandon(CLOSED)
+        await asyncio.wait([self._stopped], timeout=CLOSE_SECONDS)
 
 
 async def publish_traced(

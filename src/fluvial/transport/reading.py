@@ -22,6 +22,7 @@ from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import aiokafka_config
 from fluvial.transport.fetch import FetchedBatch, enable_batches
 from fluvial.transport.offsets import PartitionId
+from fluvial.transport.topic_creation import forbid_topic_creation
 
 # How long connecting or disconnecting may continue after a cancellation.
 GRACE_SECONDS = 1.0
@@ -77,6 +78,7 @@ class LogReader:
             raise TransportError(
                 f"no answer from Kafka at {self._kafka.brokers}: {e}", hint="`fluvial status` shows whether it runs"
             ) from None
+        forbid_topic_creation(self._consumer)
         enable_batches(self._consumer._fetcher, self._topics)
         return self
 

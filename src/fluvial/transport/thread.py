@@ -21,6 +21,7 @@ from fluvial.errors import TransportError
 from fluvial.transport.admin import correct_committed_offsets
 from fluvial.transport.fetch import enable_batches
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS, FetchPace
+from fluvial.transport.topic_creation import forbid_topic_creation
 
 CLOSE_SECONDS = 10.0
 # After these times, a broker that hangs or is unreachable is abandoned for its successor: a fetch may return megabytes, but a
@@ -91,6 +92,7 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
 
     def _create_worker_consumer(self, transport: Any) -> AIOKafkaConsumer:
         consumer = super()._create_worker_consumer(transport)
+        forbid_topic_creation(consumer)
         if self._assignor is not self.app.assignor:  # which Faust's tables need
             consumer._partition_assignment_strategy = [StickyAssignor()]
         options = self.app.fetch_options

@@ -4,129 +4,191 @@ async with TransactionalPublisher(settings.kafka, "copy-of-orders") as publisher
     ...                                      # read what the predecessor has committed only now
     await publisher.publish(topic, keys, values)
     await publisher.commit()
+
+The request that ends a transaction (EndTxn) names the producer's epoch, but not the transaction. If librdkafka has sent it twice,
+the first one may still arrive, and commit or abort a part of the next transaction (KIP-890). So no transaction follows a repeated
+request: the next publisher has a new epoch, and Kafka rejects requests with the old one.
 """
 
 import asyncio
 import contextlib
-from collections.abc import Collection, Coroutine
+import json
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
-from aiokafka.protocol.coordination import FindCoordinatorRequest
-from aiokafka.protocol.transaction import (
-    AddPartitionsToTxnRequest,
-    EndTxnRequest,
-    InitProducerIdRequest,
-)
-from confluent_kafka import KafkaError
+from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.errors import PublishError
 from fluvial.settings import KafkaSettings
-from fluvial.transport.brokers import Broker, Brokers, NoResponseError, backoff_seconds, describe_code
-from fluvial.transport.outgoing import ProducerIdentity
+from fluvial.transport.deliveries import DeliveryChunk
+from fluvial.transport.outgoing import OutgoingRecords, ProducerRecord
+from fluvial.transport.producer import CLOSED, POLL_SECONDS, ProducerOptions, ProducerStoppedError, ProducerThread
 from fluvial.transport.publisher import LINGER_MS, TIMEOUT_SECONDS, Publisher
-from fluvial.transport.sequences import COORDINATOR_ERRORS, Identities, PartitionQueue
 
-TRANSACTION_COORDINATOR = 1
 ABORT_SECONDS = 2.0
+# While the thread waits for the coordinator, it checks this often whether it was stopped.
+WAIT_SECONDS = 0.5
+# librdkafka waits this long, less 20 % of jitter, before it repeats a request.
+RETRY_BACKOFF_MS = 100
+STATISTICS_MS = 100
+FENCED = "is fenced: another producer has it, or it has timed out"
 
-_FENCED = frozenset({KafkaError.INVALID_PRODUCER_EPOCH, KafkaError.PRODUCER_FENCED})
-_TEMPORARY = COORDINATOR_ERRORS | {KafkaError.UNKNOWN_TOPIC_OR_PART}
+_FENCED_CODES = frozenset({KafkaError._FENCED, KafkaError.INVALID_PRODUCER_EPOCH, KafkaError.PRODUCER_FENCED})
+_REJECTED_CODES = frozenset({KafkaError.MSG_SIZE_TOO_LARGE, KafkaError.INVALID_TIMESTAMP, KafkaError.INVALID_RECORD})
+# These only follow another error of the transaction, which has the reason.
+_CONSEQUENCES = frozenset({KafkaError._STATE, KafkaError._FATAL, KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT})
 
 
-class Transactions(Identities):
-    """The identity of a transactional producer, and its requests to its coordinator. They wait for Kafka without a limit.
+class TransactionalProducerThread(ProducerThread):
+    """Begins a transaction with its first record. The futures of its methods never finish if the thread stops.
 
-    Its methods raise `PublishError` if Kafka refuses a request.
+    Attributes:
+        failure: why a record of the open transaction has failed; None if none has.
     """
 
-    transactional_id: str
+    def __init__(self, options: ProducerOptions, transactional_id: str) -> None:
+        super().__init__(options)
+        timeout_ms = int(1000 * options.timeout_seconds)
+        self._config |= {
+            "transactional.id": transactional_id,
+            "transaction.timeout.ms": timeout_ms,
+            "socket.timeout.ms": min(self._config["socket.timeout.ms"], timeout_ms),
+            "retry.backoff.ms": RETRY_BACKOFF_MS,
+            "statistics.interval.ms": STATISTICS_MS,
+            "stats_cb": self._note_statistics,
+        }
+        self.failure: KafkaError | None = None
+        self._transactional_id = transactional_id
+        self._is_in_transaction = False
+        self._end_requests = 0
+        self._statistics = ""
 
-    def __init__(self, brokers: Brokers, transactional_id: str) -> None:
-        super().__init__(brokers)
-        self.transactional_id = transactional_id
-        self._partitions: set[PartitionQueue] = set()
-        self._coordinator: Broker | None = None
-
-    async def start(self, timeout_seconds: float) -> None:
+    def initialize(self) -> asyncio.Future[None]:
         """Fence earlier producers with the same id, and wait until their last transaction has ended."""
-        response = await self._ask(InitProducerIdRequest(self.transactional_id, int(1000 * timeout_seconds)))
-        self._newest = ProducerIdentity(response.producer_id, response.producer_epoch, is_transactional=True)
+        return self._submit(lambda: self._ask_coordinator(self._client.init_transactions))
 
-    async def prepare(self, partitions: Collection[PartitionQueue]) -> None:
-        """Add partitions to the transaction, which begins with the first one."""
-        if new := [partition for partition in partitions if partition not in self._partitions]:
-            topics: dict[str, list[int]] = {}
-            for partition in new:
-                topics.setdefault(partition.topic, []).append(partition.number)
-            await self._ask(AddPartitionsToTxnRequest(self.transactional_id, *self.newest[:2], list(topics.items())))
-            self._partitions.update(new)
+    def commit(self) -> asyncio.Future[None]:
+        """Commit the open transaction, if there is one. All of its records must have an outcome."""
+        return self._submit(self._commit)
 
-    def retire(self, identity: ProducerIdentity) -> None:
-        """Do nothing: only the coordinator changes the epoch, and the publisher stops at its first failure."""
+    def abort(self) -> asyncio.Future[None]:
+        """Abort the open transaction, if there is one. All of its records must have an outcome."""
+        return self._submit(self._abort)
 
-    async def commit(self) -> None:
-        """Commit the transaction."""
-        await self._end(EndTxnRequest(self.transactional_id, *self.newest[:2], transaction_result=True))
+    def _submit(self, job: Callable[[], None]) -> asyncio.Future[None]:
+        finished: asyncio.Future[None] = self._loop.create_future()
 
-    async def abort(self) -> None:
-        """Abort the transaction."""
-        await self._end(EndTxnRequest(self.transactional_id, *self.newest[:2], transaction_result=False))
+        def run_job() -> None:
+            self._raise_if_stopped()
+            job()
+            self._call_on_loop(partial(finished.set_result, None))
 
-    async def _end(self, request: Any) -> None:
-        if self._partitions:
-            await self._ask(request)
-            self._partitions.clear()
+        self._jobs.put(run_job)
+        return finished
 
-    async def _ask(self, request: Any) -> Any:
-        """Return the coordinator's first response without errors."""
-        failures = 0
-        while True:
+    def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
+        if not self._is_in_transaction:
+            self._client.begin_transaction()
+            self._is_in_transaction = True
+        super()._send(chunk, records)
+
+    def _fail(self, chunk: DeliveryChunk, error: KafkaError, key: bytes | None, partition: int | None) -> None:
+        if self.failure is None or self.failure.code() in _CONSEQUENCES:
+            self.failure = error
+        super()._fail(chunk, error, key, partition)
+
+    def _report_settled(self) -> None:
+        if self.failure is not None:
+            self.failure = self._find_cause(self.failure)
+            if self.failure.fatal() or self.failure.code() in _FENCED_CODES:
+                raise KafkaException(self.failure)
+            for chunk in self._settled_chunks:
+                chunk.error = self._describe_failure(self.failure, chunk.delivery.topic, b"", None)
+        super()._report_settled()
+
+    def _find_cause(self, error: KafkaError) -> KafkaError:
+        """Return why the open transaction has failed. librdkafka gives that reason when it refuses to begin another."""
+        if error.code() in _CONSEQUENCES:
             try:
-                if self._coordinator is None:
-                    search = FindCoordinatorRequest(self.transactional_id, TRANSACTION_COORDINATOR)
-                    response = await self._brokers.any().request(search)
-                    if not response.error_code:
-                        self._coordinator = self._brokers.at(response.host, response.port)
-                        continue
-                else:
-                    response = await self._coordinator.request(request)
-                codes = _error_codes(response)
-            except NoResponseError:
-                codes = {KafkaError.NOT_COORDINATOR}
-            if not codes:
-                return response
-            if permanent := codes - _TEMPORARY:
-                raise PublishError(self._describe(min(permanent)))
-            if codes != {KafkaError.CONCURRENT_TRANSACTIONS}:  # usual right after a commit
-                self._coordinator = None
-            failures += 1
-            await asyncio.sleep(backoff_seconds(failures))
+                self._client.begin_transaction()
+            except KafkaException as e:
+                error = e.args[0]
+        return error
 
-    def _describe(self, code: int) -> str:
-        if code in _FENCED:
-            return f"transactional id {self.transactional_id} is fenced: another producer has it, or it has timed out"
-        return f"transactional id {self.transactional_id}: {describe_code(code)}"
+    def _commit(self) -> None:
+        if not self._is_in_transaction:
+            return
+        # librdkafka would commit without the records that it has refused itself.
+        if self.failure is not None:
+            raise KafkaException(self.failure)
+        started_at = time.monotonic()
+        self._ask_coordinator(self._client.commit_transaction)
+        self._is_in_transaction = False
+        if 1000 * (time.monotonic() - started_at) < RETRY_BACKOFF_MS / 2:  # too quick for a second request
+            self._end_requests += 1
+        else:
+            self._stop_if_end_was_repeated()
 
+    def _abort(self) -> None:
+        if self._is_in_transaction:
+            self._ask_coordinator(self._client.abort_transaction)
+            self._is_in_transaction = False
+            self.failure = None
+            self._stop_if_end_was_repeated()
 
-def _error_codes(response: Any) -> set[int]:
-    if hasattr(response, "error_code"):
-        return {response.error_code} - {0}
-    codes = {code for _, partitions in response.errors for _, code in partitions} - {0}
-    # If one partition is refused, the others are not attempted.
-    return codes - {KafkaError.OPERATION_NOT_ATTEMPTED} or codes
+    def _ask_coordinator(self, call: Callable[[float], None]) -> None:
+        """Complete one of librdkafka's transactional calls. After its timeout, the same call continues to wait."""
+        timeout_seconds = self._options.timeout_seconds
+        deadline = time.monotonic() + timeout_seconds
+        while time.monotonic() < deadline:
+            try:
+                call(WAIT_SECONDS)
+            except KafkaException as e:
+                if not e.args[0].retriable():
+                    raise
+                self._poll()
+            else:
+                return
+        raise ProducerStoppedError(f"Kafka's coordinator of transactions did not answer within {timeout_seconds:.0f} s")
+
+    def _stop_if_end_was_repeated(self) -> None:
+        """Count the EndTxn requests in librdkafka's next statistics, the only place where it reports repetitions."""
+        self._client.poll(0)
+        self._statistics = ""
+        while not self._statistics:
+            self._raise_if_stopped()
+            self._client.poll(POLL_SECONDS)
+        brokers = json.loads(self._statistics)["brokers"].values()
+        end_requests = sum(broker["req"]["EndTxn"] for broker in brokers)
+        if end_requests > self._end_requests + 1:
+            self.stop("the request that ended the last transaction was repeated, and could also end the next one")
+        self._end_requests = end_requests
+
+    def _note_statistics(self, statistics: str) -> None:
+        self._statistics = statistics
+
+    def _describe_fatal(self, error: KafkaError) -> str:
+        if error.code() in _FENCED_CODES:
+            return f"transactional id {self._transactional_id} {FENCED}"
+        return f"transactional id {self._transactional_id}: {error.str()}"
 
 
 class TransactionalPublisher(Publisher):
-    """A gapless publisher whose records become readable when they are committed.
+    """A publisher whose records become readable when they are committed.
 
     Entering it fences earlier publishers with the same ``transactional_id`` and ends their last transaction. A transaction
-    begins with the first record after a commit; Kafka aborts it after ``timeout_seconds``, and so does leaving. After any
-    failure the publisher is `fatal`: enter a new one, and continue after what is committed.
+    begins with the first record after a commit; Kafka aborts it after ``timeout_seconds``, and so does leaving. It cannot be
+    committed if one of its records has failed. After a `PublishError`, enter a new publisher, read what is committed, and
+    continue from there.
 
     Raises:
         PublishError: on entering, if Kafka refuses the id or does not answer within ``timeout_seconds``.
     """
+
+    _producer: TransactionalProducerThread
 
     def __init__(
         self,
@@ -137,15 +199,16 @@ class TransactionalPublisher(Publisher):
         timeout_seconds: float = TIMEOUT_SECONDS,
         linger_ms: int = LINGER_MS,
     ) -> None:
-        super().__init__(
-            kafka, max_in_flight=max_in_flight, gapless=True, timeout_seconds=timeout_seconds, linger_ms=linger_ms
-        )
-        self._identities = self._transactions = Transactions(self._brokers, transactional_id)
+        super().__init__(kafka, max_in_flight=max_in_flight, timeout_seconds=timeout_seconds, linger_ms=linger_ms)
+        self._transactional_id = transactional_id
+
+    def _new_producer(self) -> TransactionalProducerThread:
+        return TransactionalProducerThread(self._options, self._transactional_id)
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
         try:
-            await self._coordinate(self._transactions.start(self._timeout_seconds))
+            await self._wait_for(self._producer.initialize())
         except BaseException:
             await self._close()
             raise
@@ -158,34 +221,67 @@ class TransactionalPublisher(Publisher):
             await self.flush_or_abandon(ABORT_SECONDS)
             # Until the transaction has ended, readers get no later records of its partitions. But a batch that arrived after
             # the abort could join the next transaction. Then the next publisher or the timeout ends it, with a new epoch.
-            if self._fatal is None and not self.in_flight:
+            if not self.in_flight:
                 with contextlib.suppress(PublishError, TimeoutError):
                     async with asyncio.timeout(ABORT_SECONDS):
-                        await self._transactions.abort()
+                        await self._wait_for(self._producer.abort())
         finally:
             await self._close()
 
+    @property
+    def is_fenced(self) -> bool:
+        """Whether it is `fatal` because another publisher has taken its id, or its transaction has timed out."""
+        return self.fatal is not None and self.fatal.endswith(FENCED)
+
     async def commit(self) -> None:
         """Commit everything that was published. Nothing may be published until this has returned.
+
+        If the request had to be repeated, the transaction is committed, but the publisher becomes `fatal`.
 
         Raises:
             PublishError: the transaction may or may not be committed; the log shows which when a new publisher has been entered.
         """
         async with self._admission:
             await self.flush()
-            if self._fatal is not None:
-                raise PublishError(f"cannot commit: {self._fatal}", hint="restart; nothing uncommitted will be read")
-            await self._coordinate(self._transactions.commit())
+            await self._wait_for(self._producer.commit())
 
-    async def _coordinate(self, requests: Coroutine[Any, Any, None]) -> None:
+    async def publish_or_abort(self, records_by_topic: Mapping[str, Sequence[ProducerRecord]]) -> str | None:
+        """Publish all records of a new transaction; those of each topic are acknowledged before the next ones are sent.
+
+        If one is invalid or too large, abort the transaction and return the reason. Another one may follow then.
+
+        Raises:
+            PublishError: a record has failed for another reason, or the transaction cannot be aborted.
+        """
+        # A rejected batch leaves a gap in librdkafka's sequence numbers. The next transaction in that partition fails, and
+        # only its abort starts a new sequence.
+        gap_code = KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER
+        failure = await self._attempt(records_by_topic, _REJECTED_CODES | {gap_code})
+        if failure is not None and failure.code() == gap_code:
+            failure = await self._attempt(records_by_topic, _REJECTED_CODES)
+        return None if failure is None else str(KafkaError(failure.code()).str())
+
+    async def _attempt(
+        self, records_by_topic: Mapping[str, Sequence[ProducerRecord]], expected_codes: Collection[int]
+    ) -> KafkaError | None:
+        """Publish records. After one of the expected errors, abort the transaction and return that error."""
         try:
-            async with asyncio.timeout(self._timeout_seconds):
-                await requests
-        except (PublishError, TimeoutError) as e:
-            silence = f"Kafka's coordinator of transactions did not answer within {self._timeout_seconds:.0f} s"
-            why = e.message if isinstance(e, PublishError) else silence
-            self._stop(why)
-            raise PublishError(why, hint="check Kafka and the rights of its user: `fluvial status`") from None
+            for topic, records in records_by_topic.items():
+                await self.publish_records(topic, records)
+                await self.flush()
+        except PublishError:
+            failure = self._producer.failure
+            if failure is None or failure.code() not in expected_codes:
+                raise
+            await self._wait_for(self._producer.abort())
+            return failure
+        return None
+
+    async def _wait_for(self, job: asyncio.Future[None]) -> None:
+        try:
+            await asyncio.wait([job, self._stopped], return_when=asyncio.FIRST_COMPLETED)
         except asyncio.CancelledError:
-            self._stop("a commit was cancelled")
+            self._producer.stop("a commit was cancelled")
             raise
+        if not job.done():
+            raise PublishError(self._fatal or CLOSED, hint="check Kafka and the rights of its user: `fluvial status`")

@@ -41,7 +41,7 @@ SASL = KafkaSettings(
 
 def test_plain_text_only_needs_the_brokers() -> None:
     expected = {"bootstrap.servers": "a:1, b:2", "security.protocol": "PLAINTEXT", "logger": LOGGER}
-    assert librdkafka_config(PLAIN) == expected
+    assert librdkafka_config(PLAIN) == expected | {"allow.auto.create.topics": False}
     assert bootstrap_servers(PLAIN) == ["a:1", "b:2"]
     assert ssl_context(PLAIN) is None
 
@@ -55,6 +55,7 @@ def test_tls_verifies_the_broker_certificate() -> None:
 
 def test_sasl_sets_the_user_and_the_mechanism() -> None:
     assert librdkafka_config(SASL) | {"bootstrap.servers": ""} == {
+        "allow.auto.create.topics": False,
         "bootstrap.servers": "",
         "security.protocol": "SASL_SSL",
         "sasl.mechanism": "SCRAM-SHA-512",

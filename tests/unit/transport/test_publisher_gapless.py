@@ -99,9 +99,9 @@ async def test_no_record_follows_one_that_is_too_large(kafka: MockKafka, with_he
 async def test_time_of_a_suspended_process_does_not_count() -> None:
     clock = iter([0.0, 0.0, 0.5, 600.0, 600.9, 601.4, 602.4, 602.5])
     waiting = UnacknowledgedChunks(3, lambda: next(clock))
-    chunk = DeliveryChunk(lambda _: None, lambda _: None, Delivery(TOPIC, 1, asyncio.get_running_loop()), 1, 0)
+    chunk = DeliveryChunk(Delivery(TOPIC, 1, asyncio.get_running_loop()), 1, 0, open=1)
     waiting.add(chunk)
     assert [waiting.overdue() for _ in range(4)] == [None] * 4
     assert waiting.overdue() is chunk
-    chunk.acknowledge(1)
+    chunk.open = 0
     assert waiting.overdue() is None

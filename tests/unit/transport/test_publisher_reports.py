@@ -14,6 +14,7 @@ from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.messages import read_to_end
 from support.mock_kafka import MockKafka, mock_kafka
+from support.transport import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -50,13 +51,12 @@ async def test_a_delivery_waits_for_its_last_partition(kafka: MockKafka, publish
 
 async def test_a_failure_is_reported_although_later_records_succeed(kafka: MockKafka, publisher: Publisher) -> None:
     kafka.take_away(TOPIC, 1)
-    kafka.answer_with_errors(PRODUCE, KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    kafka.answer_with_errors(PRODUCE, KafkaError.INVALID_TIMESTAMP)
     keys = KEYS.take(np.unique(partition_for(KEYS, 2), return_index=True)[1])
     delivery = await publisher.publish(TOPIC, keys, keys)
-    with pytest.raises(PublishError):  # it shares the batch
-        await (await publisher.publish(TOPIC, keys, keys, partition=0))
+    await eventually(lambda: any(chunk.failed for chunk in publisher._chunks))
     kafka.give_back(TOPIC, 1)
-    with pytest.raises(PublishError, match=r"1 of 2 records .* authorization failed"):
+    with pytest.raises(PublishError, match=r"1 of 2 records .* Invalid timestamp"):
         await delivery
 
 
@@ -90,7 +90,7 @@ async def test_temporary_errors_are_retried(kafka: MockKafka, publisher: Publish
     ("request_kind", "code", "reason"),
     [
         (PRODUCE, KafkaError.OUT_OF_ORDER_SEQUENCE_NUMBER, "out of order"),
-        (INIT_PRODUCER_ID, KafkaError.CLUSTER_AUTHORIZATION_FAILED, "no producer id: .* authorization failed"),
+        (INIT_PRODUCER_ID, KafkaError.CLUSTER_AUTHORIZATION_FAILED, "Cluster authorization failed"),
     ],
 )
 async def test_nothing_is_published_after_a_fatal_error(
@@ -114,22 +114,28 @@ async def test_only_records_for_an_unknown_partition_fail(kafka: MockKafka, publ
 
 
 async def test_records_for_a_missing_topic_fail_before_their_timeout(
-    kafka: MockKafka, publisher: Publisher, monkeypatch: pytest.MonkeyPatch
+    kafka: MockKafka, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(producer, "MISSING_SECONDS", 0.1)
     kafka.set_topic_error("missing", KafkaError.UNKNOWN_TOPIC_OR_PART)
     kafka.set_topic_error("denied", KafkaError.TOPIC_AUTHORIZATION_FAILED)
-    for topic, reason in (("missing", "Unknown topic"), ("denied", "authorization failed")):
-        with pytest.raises(PublishError, match=f"20 of 20 records for {topic} .* {reason}"):
-            await (await publisher.publish(topic, KEYS, KEYS))
-    await (await publisher.publish(TOPIC, KEYS, KEYS))
-
-
-async def test_only_small_requests_after_a_recent_one_linger(kafka: MockKafka) -> None:
-    async with asyncio.timeout(60), Publisher(kafka.settings, linger_ms=600_000) as publisher:
+    async with Publisher(kafka.settings) as publisher:
+        for topic, reason in (("missing", "Unknown topic"), ("denied", "authorization failed")):
+            with pytest.raises(PublishError, match=f"20 of 20 records for {topic} .* {reason}"):
+                await (await publisher.publish(topic, KEYS, KEYS))
         await (await publisher.publish(TOPIC, KEYS, KEYS))
-        small = await publisher.publish(TOPIC, KEYS, KEYS)
+
+
+async def test_only_records_after_recent_ones_linger_and_only_until_a_flush(kafka: MockKafka) -> None:
+    async with asyncio.timeout(60), Publisher(kafka.settings, linger_ms=100_000) as publisher:
+        await (await publisher.publish(TOPIC, KEYS, KEYS))
+        second = await publisher.publish(TOPIC, KEYS, KEYS)
         await asyncio.sleep(0.1)
-        assert not small.future.done()
-        await (await publisher.publish(TOPIC, None, spans_from_strings(["x" * producer.FULL_REQUEST_BYTES])))
-        await small
+        assert not second.future.done()
+        await publisher.flush()
+        assert second.future.done()
+
+
+async def test_columns_of_different_lengths_are_rejected(publisher: Publisher) -> None:
+    with pytest.raises(ValueError, match="must have 20 rows"):
+        await publisher.publish(TOPIC, KEYS[:1], KEYS)

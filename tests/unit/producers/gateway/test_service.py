@@ -89,7 +89,7 @@ async def test_gateway_stops_promptly_while_kafka_is_unavailable(gateway: Runnin
 
 async def test_gateway_ends_when_its_producer_has_failed(gateway: Running) -> None:
     async with client(gateway):
-        gateway.publishers[0]._stop("out of order")
+        gateway.publishers[0]._producer.stop("out of order")
         with pytest.raises(service.GatewayError, match="for good: out of order"):
             async with asyncio.timeout(60):
                 await gateway.task

@@ -1,0 +1,120 @@
+"""A producer after whose first failed record no later one reaches that partition.
+
+A broker accepts a batch only if its sequence number follows that of the producer's previous batch, and with
+``enable.gapless.guarantee`` librdkafka stops at a rejected batch. So the acknowledgement of a record also acknowledges the
+earlier ones of its partition, and only the last one needs a delivery report. Three cases remain:
+
+- A broker that has no batch of the producer yet accepts any sequence number. So the first record of a partition is sent alone.
+- librdkafka continues after records that have expired. So none expires there, and the publisher stops the thread instead.
+- librdkafka continues after a record that it refuses itself, such as one that is too large. So the thread stops.
+"""
+
+import contextlib
+import random
+import time
+from dataclasses import dataclass, field, replace
+
+import numpy as np
+from confluent_kafka import KafkaError, KafkaException
+
+from fluvial.columnar.columns import read_only, spans_from_strings
+from fluvial.columnar.records import I64, Spans
+from fluvial.transport.deliveries import DeliveryChunk
+from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
+from fluvial.transport.partitioner import NO_KEY, partition_for
+from fluvial.transport.producer import ProducerOptions, ProducerThread, ReportCallback
+
+# What is known about a topic expires: it may get more partitions, and brokers forget a producer that is idle for a day.
+METADATA_SECONDS = 300.0
+
+# These only follow another error, which has the reason.
+_CONSEQUENCES = frozenset({KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT, KafkaError._FATAL})
+
+
+@dataclass(frozen=True, slots=True)
+class _Topic:
+    """``started_partitions`` have acknowledged a record."""
+
+    partition_count: int
+    expires_at: float
+    started_partitions: set[int] = field(default_factory=set)
+
+
+class GaplessProducerThread(ProducerThread):
+    """Stops at the first record that fails."""
+
+    def __init__(self, options: ProducerOptions) -> None:
+        super().__init__(options)
+        self._config |= {"enable.gapless.guarantee": True, "message.timeout.ms": 0}
+        self._topics: dict[str, _Topic] = {}
+
+    def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
+        name = chunk.delivery.topic
+        while name not in self._topics or time.monotonic() > self._topics[name].expires_at:
+            # A record comes before the lookup, so that librdkafka waits for the topic, or reports why it cannot be written.
+            self._send_and_wait(chunk, records.take(np.arange(1)))
+            self._look_up(name)
+            records = records.take(np.arange(1, len(records)))
+            if not len(records):
+                return
+        topic = self._topics[name]
+        partitions = _choose_partitions(records, topic.partition_count)
+        records = replace(records, partitions=partitions)
+        runs = _group_rows(partitions)
+        if new_partitions := runs.keys() - topic.started_partitions:
+            self._send_and_wait(chunk, records.take(np.array([runs[partition][0] for partition in new_partitions])))
+            topic.started_partitions.update(new_partitions)
+            runs |= {partition: runs[partition][1:] for partition in new_partitions}
+        callbacks: list[ReportCallback | None] = []
+        for rows in filter(len, runs.values()):
+            callbacks += [None] * (len(rows) - 1)
+            callbacks.append(self._new_callback(chunk, len(rows)))
+        self._produce(chunk, records.take(np.concatenate(list(runs.values()))), callbacks)
+
+    def _send_and_wait(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
+        """Return when some records are acknowledged. No others of their chunk may be in flight."""
+        unsent_count = chunk.open - len(records)
+        super()._send(chunk, records)
+        while chunk.open > unsent_count:
+            self._skip_linger()
+            self._poll()
+
+    def _look_up(self, name: str) -> None:
+        """Note the number of partitions of a topic, if a broker reports it."""
+        with contextlib.suppress(KafkaException):
+            metadata = self._client.list_topics(name, timeout=self._options.kafka.request_timeout_seconds)
+            if partitions := metadata.topics[name].partitions:
+                self._topics[name] = _Topic(len(partitions), time.monotonic() + METADATA_SECONDS)
+
+    def _fail(self, chunk: DeliveryChunk, error: KafkaError, key: bytes | None, partition: int | None) -> None:
+        if error.code() not in _CONSEQUENCES:
+            topic = chunk.delivery.topic
+            self.stop(f"a record for {topic} failed: {self._describe_failure(error, topic, key, partition)}")
+
+
+def _choose_partitions(records: OutgoingRecords, count: int) -> I64:
+    """Return the partition of each record; those with neither a key nor a partition share a random one."""
+    if records.partitions is not None and BY_KEY not in records.partitions:
+        return records.partitions
+    partitions = _partition_keys(records.keys, count)
+    partitions[partitions == NO_KEY] = random.SystemRandom().randrange(count)
+    if records.partitions is None:
+        return partitions
+    return np.where(records.partitions == BY_KEY, partitions, records.partitions)
+
+
+def _partition_keys(keys: Spans, count: int) -> I64:
+    # Each other combination of writable and read-only arrays would be compiled separately.
+    return partition_for(Spans(read_only(keys.buffer), read_only(keys.start), read_only(keys.length)), count)
+
+
+def _group_rows(partitions: I64) -> dict[int, I64]:
+    """Return the row numbers of each partition, in order."""
+    rows = np.argsort(partitions, kind="stable")
+    starts = np.flatnonzero(np.diff(partitions[rows])) + 1
+    return {int(partitions[run[0]]): run for run in np.split(rows, starts)}
+
+
+def compile_partitioner() -> None:
+    """Compile the code for publishing, or load it from numba's cache. Blocking."""
+    _partition_keys(spans_from_strings(["key"]), 1)
