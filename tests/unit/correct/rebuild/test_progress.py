@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 from fluvial.correct.rebuild import progress
 from fluvial.correct.rebuild.progress import RebuildProgress
-from fluvial.declare.pipelines import Pipeline
+from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.transport.deployment import Rebuild
 
@@ -17,7 +17,7 @@ def test_rebuild_waits_until_each_partition_has_published_its_dirty_rows_once(mo
     monkeypatch.setattr(progress, "read_logs", lambda settings, topics: dict.fromkeys(topics, log))
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())
     monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
-    pipeline = Mock(Pipeline, copy_topics=(), stream_join=None, source="iot.readings")
+    pipeline = Mock(PlannedPipeline, copy_topics=(), stream_join=None, source="iot.readings")
     step = SimpleNamespace(name="sensor_latest", declared=pipeline, input_topic="iot.readings")
     rebuild = RebuildProgress(Settings(), Mock(rebuilds={step.name: Rebuild("", 1)}), [step])
 
