@@ -1,0 +1,150 @@
+"""Resolves the names in a query to the columns of nodes. Where DuckDB's choice is not obvious, the query is not divided."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+from fluvial.plan.views.database import quote_text
+from fluvial.plan.views.nodes import Node
+from fluvial.plan.views.syntax import (
+    NotDivisibleError,
+    Tree,
+    column_of,
+    find,
+    is_aggregate,
+    parse_expression,
+    reference,
+    rewrite,
+    rewrite_children,
+    walk,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Field:
+    """A column as a query names it. A hidden one, the second of ``USING``, needs the name of its table."""
+
+    name: str
+    column: str
+    table: str = ""
+    is_hidden: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Relation:
+    """A node, and the names of its columns."""
+
+    node: Node
+    fields: tuple[Field, ...]
+
+    @property
+    def columns(self) -> list[str]:
+        """The column of each field."""
+        return [one.column for one in self.fields]
+
+    def with_alias(self, table: str, names: Sequence[str] = ()) -> "Relation":
+        """Return it as ``AS table(names)`` does."""
+        names = [*names, *(one.name for one in self.fields[len(names) :])]
+        return Relation(
+            self.node,
+            tuple(Field(name, one.column, table.lower()) for name, one in zip(names, self.fields, strict=False)),
+        )
+
+
+def find_fields(fields: Sequence[Field], name: str, table: str = "") -> list[Field]:
+    """Return the fields that a name can mean."""
+    named = [one for one in fields if one.name.lower() == name.lower()]
+    return [one for one in named if (one.table == table.lower() if table else not one.is_hidden)]
+
+
+@dataclass(frozen=True, slots=True)
+class Namespace:
+    """The names that an expression can use.
+
+    Attributes:
+        fields: those of ``FROM``.
+        plan_subquery: returns a subquery with resolved names; None where subqueries are not divided.
+        aliases: the resolved expressions of ``SELECT``, by their names in lower case.
+        grouped: after ``GROUP BY``, the columns that still exist. Aliases hide the others, except inside aggregates.
+        outer: that of the surrounding query.
+        parameters: those of the surrounding lambda functions.
+    """
+
+    fields: tuple[Field, ...]
+    plan_subquery: "Callable[[Tree, Namespace], Tree] | None" = None
+    aliases: Mapping[str, Tree] = field(default_factory=dict)
+    grouped: frozenset[str] | None = None
+    outer: "Namespace | None" = None
+    parameters: frozenset[str] = frozenset()
+
+    def resolve(self, expression: Tree) -> Tree:
+        """Return an expression that names the columns of nodes: ``r.power * 2`` becomes ``__c3 * 2``."""
+        resolved: Tree = rewrite(expression, self._resolve_part)
+        return resolved
+
+    def resolve_select(self, items: Sequence[Tree]) -> "tuple[list[Tree], Namespace]":
+        """Return an expression for each column of a ``SELECT``, and the names that include its aliases."""
+        namespace = self
+        expressions = []
+        for item in items:
+            if item["class"] == "STAR":
+                expressions += namespace._expand_star(item)
+                continue
+            expressions.append(namespace.resolve(item))
+            if item["alias"]:
+                namespace = replace(namespace, aliases={**namespace.aliases, item["alias"].lower(): expressions[-1]})
+        return expressions, namespace
+
+    def _expand_star(self, star: Tree) -> list[Tree]:
+        if star["columns"] or star.get("qualified_exclude_list"):
+            raise NotDivisibleError("COLUMNS, or EXCLUDE with the name of a table")
+        table = star["relation_name"].lower()
+        excluded = {name.lower() for name in star["exclude_list"]}
+        replaced = {entry["key"].lower(): self.resolve(entry["value"]) for entry in star["replace_list"]}
+        return [
+            replaced.get(one.name.lower(), reference(one.column))
+            for one in self.fields
+            if (one.table == table if table else not one.is_hidden) and one.name.lower() not in excluded
+        ]
+
+    def _resolve_part(self, part: Tree) -> Tree | None:
+        match part["class"]:
+            case "COLUMN_REF":
+                return (
+                    part if part["column_names"][0].lower() in self.parameters else self._look_up(part["column_names"])
+                )
+            case "LAMBDA" if part["syntax_type"] == "LAMBDA_KEYWORD":
+                names = {name.lower() for tree in walk(part["lhs"]) if (name := column_of(tree))}
+                return part | {"expr": replace(self, parameters=self.parameters | names).resolve(part["expr"])}
+            case "SUBQUERY" if self.plan_subquery is not None:
+                return self.plan_subquery(rewrite_children(part, self._resolve_part), self)
+            case "SUBQUERY":
+                raise NotDivisibleError("a subquery in a join condition, or in a correlated subquery")
+            case "STAR" | "POSITIONAL_REFERENCE":
+                raise NotDivisibleError("* or #1 inside an expression")
+            case "FUNCTION" if part["function_name"] in ("struct_pack", "struct_insert", "union_value", "alias"):
+                if any(
+                    not argument.get("name") and "column_names" in argument["expression"]
+                    for argument in part["arguments"]
+                ):
+                    raise NotDivisibleError("a function that reads the name of its argument")
+        if self.grouped is not None and is_aggregate(part):
+            return replace(self, grouped=None).resolve(part)
+        return None
+
+    def _look_up(self, names: Sequence[str]) -> Tree:
+        matches = find_fields(self.fields, names[1], names[0]) if len(names) > 1 else []
+        members = names[2:] if matches else names[1:]
+        matches = matches or find_fields(self.fields, names[0])
+        alias = self.aliases.get(names[0].lower()) if len(names) == 1 else None
+        if alias is not None and not matches:
+            return alias
+        if alias is not None and self.grouped is not None and matches[0].column not in self.grouped:
+            if find(alias, is_aggregate):
+                return alias
+            raise NotDivisibleError(f"{names[0]} is a column and an alias")
+        if not matches and self.outer is not None:
+            return self.outer._look_up(names)
+        if len(matches) != 1:
+            raise NotDivisibleError(f"the name {'.'.join(names)}")
+        path = "".join(f"[{quote_text(member)}]" for member in members)
+        return parse_expression(matches[0].column + path) if path else reference(matches[0].column)

@@ -1,0 +1,124 @@
+"""A planned view, and the step that runs its nodes. Importing this loads neither DuckDB nor Arrow."""
+
+import hashlib
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+
+from fluvial.declare.views import SqlColumn, SqlTable, View
+from fluvial.plan.steps import Step
+from fluvial.plan.views.nodes import SHUFFLE, Node, Scan
+
+SHUFFLE_SUFFIX = ".shuffle"
+# A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
+SHUFFLE_SCHEMA = {
+    "type": "record",
+    "name": "ShuffledRows",
+    "namespace": "fluvial",
+    "fields": [
+        {
+            "name": "event_time",
+            "type": {"type": "long", "logicalType": "timestamp-millis"},
+            "doc": "When it was computed.",
+        },
+        {"name": "generation", "type": "long"},
+        {"name": "node", "type": "int", "doc": "The number of the exchange in the view's plan."},
+        {"name": "sender", "type": "int", "doc": "The partition that has computed the rows."},
+        {"name": "sender_offset", "type": "long"},
+        {"name": "sequence", "type": "long"},
+        {"name": "rows", "type": "bytes", "doc": "A piece of an Arrow stream."},
+        {"name": "is_last", "type": "boolean", "doc": "Whether this piece completes the stream."},
+    ],
+}
+
+
+@dataclass(frozen=True, eq=False)
+class PlannedView:
+    """A view and its plan. The views that it reads are part of that plan, so it depends on tables only.
+
+    Attributes:
+        declared: what the user has written.
+        upstream: the views that it reads, each after those that it reads itself.
+        tables: the tables that it reads, by name, with the full names of their topics.
+        columns: those of its result.
+        key: the columns by which its rows are looked up, apart from ``time``. Several rows may have the same values.
+        time: the column by which they are ordered in time, if there is one.
+        nodes: each after its inputs. The last one has the result.
+        outputs: for each of ``columns``, that of the last node.
+        types: the SQL type of each column of the nodes.
+        labels: what people would call each; see `describe_column`.
+    """
+
+    declared: View
+    upstream: tuple[View, ...]
+    tables: Mapping[str, SqlTable]
+    result_topic: str
+    columns: tuple[SqlColumn, ...]
+    key: tuple[str, ...]
+    time: str | None
+    nodes: tuple[Node, ...]
+    outputs: tuple[str, ...]
+    types: Mapping[str, str]
+    labels: Mapping[str, str]
+
+    @property
+    def name(self) -> str:
+        """The name of the view and of its table."""
+        return self.declared.name
+
+    @property
+    def shuffle_topic(self) -> str:
+        """The topic through which all of its exchanges go. It exists only if it is among `topics`."""
+        return self.result_topic + SHUFFLE_SUFFIX
+
+    @cached_property
+    def topics(self) -> dict[str, str]:
+        """The topics in whose partitions its nodes run, by place."""
+        places = dict.fromkeys(node.traits.place for node in self.nodes)
+        return {place: self.shuffle_topic if place == SHUFFLE else self.tables[place].topic for place in places}
+
+    def fields_of(self, table_name: str) -> list[str]:
+        """Return the columns of a table that it reads, or needs in order to tell rows apart and to erase them."""
+        table = self.tables[table_name]
+        names = {table.key, table.deleted, *table.identity_columns, *table.primary_key, *table.version}
+        for node in self.nodes:
+            if isinstance(node, Scan) and node.table == table_name:
+                names.update(node.fields.values())
+        return [column.name for column in table.columns if column.name in names]
+
+    def describe_column(self, sql: str) -> str:
+        """Return a column or an expression of the nodes in the user's words."""
+        return re.sub(r"\b__c\d+\b", lambda match: self.describe_column(self.labels.get(match[0], "?")), sql)
+
+    @cached_property
+    def digest(self) -> str:
+        """A digest of the plan. Formatting, comments and columns of tables that it does not read have no influence."""
+        tables = [
+            (t.name, t.key, t.time, t.identity, t.primary_key, t.version, t.deleted) for t in self.tables.values()
+        ]
+        edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
+        plan = repr((self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables))
+        numbers: dict[str, int] = {}
+
+        def renumber(match: re.Match[str]) -> str:
+            return f"{numbers.setdefault(match[0], len(numbers))}:{self.types.get(match[0])}"
+
+        return hashlib.sha256(re.sub(r"__c\d+", renumber, plan).encode()).hexdigest()[:16]
+
+
+@dataclass(frozen=True)
+class ViewStep(Step):
+    """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
+
+    operator = "views.operator:ViewOperator"
+    view: PlannedView
+    place: str
+
+    @property
+    def name(self) -> str:
+        return self.view.name
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        return (self.view.result_topic, *([self.view.shuffle_topic] if SHUFFLE in self.view.topics else []))

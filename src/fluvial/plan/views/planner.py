@@ -1,0 +1,93 @@
+"""Plans a valid view: divides its query into nodes, prunes their columns, and derives the key of its table."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+from fluvial.declare.views import SqlColumn, SqlTable, View
+from fluvial.plan.views.builder import Builder
+from fluvial.plan.views.from_clause import tables_in
+from fluvial.plan.views.names import Field, Relation
+from fluvial.plan.views.nodes import Node, Scan, is_time
+from fluvial.plan.views.planned import PlannedView
+from fluvial.plan.views.pruning import prune_columns
+from fluvial.plan.views.queries import QueryPlanner, Readable
+from fluvial.plan.views.syntax import parse_expression, parse_query
+from fluvial.plan.views.windows import plan_windows
+
+
+def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], result_topic: str) -> PlannedView:
+    """Return the plan of a view that can read some tables, and the ``earlier`` views."""
+    builder = Builder()
+    readables = {
+        table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
+        for table in tables
+    }
+    planner = QueryPlanner(builder, readables)
+    upstream = _find_upstream(view, earlier)
+    for other in upstream:
+        planner = planner.with_query(other.name, parse_query(other.select))
+    result = planner.plan_query(parse_query(view.select))
+    nodes = tuple(_inputs_first(prune_columns(result.node, set(result.columns))))
+    traits = result.node.traits
+    names = {one.column: one.name for one in reversed(result.fields)}
+    visible_key = [column for column in dict.fromkeys(traits.key) if column in names]
+    times = [names[column] for column in visible_key if is_time(builder.types[column])]
+    key = tuple(names[column] for column in visible_key if names[column] not in times) if view.key is None else view.key
+    by_name = {table.name: table for table in tables}
+    return PlannedView(
+        declared=view,
+        upstream=upstream,
+        tables={node.table: by_name[node.table] for node in nodes if isinstance(node, Scan)},
+        result_topic=result_topic,
+        columns=tuple(
+            SqlColumn(one.name, builder.types[one.column], one.column not in traits.not_null) for one in result.fields
+        ),
+        key=key,
+        time=next((name for name in times if name not in key), None),
+        nodes=nodes,
+        outputs=tuple(result.columns),
+        types=builder.types,
+        labels=builder.labels,
+    )
+
+
+def _describe_table(table: SqlTable) -> list[tuple[str, str]]:
+    return [(column.name, column.type) for column in table.columns]
+
+
+def _read_table(builder: Builder, table: SqlTable) -> Relation:
+    scan = builder.scan(table)
+    columns = {name: column for column, name in scan.fields.items()}
+    node: Node = scan
+    if table.identity and table.key not in table.identity:
+        # Each partition drops its own repetitions. Without the record key in the identity, others are in other partitions.
+        choices = [[columns[name] for name in ((part,) if isinstance(part, str) else part)] for part in table.identity]
+        is_missing = [" AND ".join(f"{column} IS NULL" for column in choice) for choice in choices]
+        parts = [
+            f"CASE WHEN {' AND '.join(f'{other} IS NULL' for other in choice[:number])} THEN {column} END"
+            if number
+            else column
+            for choice in choices
+            for number, column in enumerate(choice)
+        ]
+        node, _ = plan_windows(
+            builder, node, [parse_expression(f"row_number() OVER (PARTITION BY {', '.join(parts)})")]
+        )
+        node = builder.filter(node, [parse_expression(" OR ".join([f"{node.columns[-1]} = 1", *is_missing]))])
+    return Relation(node, tuple(Field(name, column) for name, column in columns.items()))
+
+
+def _find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
+    names = set(tables_in(parse_query(view.select)))
+    upstream = []
+    for other in reversed(earlier):
+        if other.name.lower() in names:
+            upstream.append(other)
+            names.update(tables_in(parse_query(other.select)))
+    return tuple(reversed(upstream))
+
+
+def _inputs_first(node: Node) -> Iterator[Node]:
+    for one in node.inputs:
+        yield from _inputs_first(one)
+    yield node

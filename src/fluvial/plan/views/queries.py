@@ -1,0 +1,180 @@
+"""Plans any query. What cannot be divided into nodes becomes one node that runs its text over all rows, so it is still right."""
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+
+import duckdb
+
+from fluvial.plan.views.aggregates import plan_aggregation
+from fluvial.plan.views.builder import Builder, exchange
+from fluvial.plan.views.database import quote_name
+from fluvial.plan.views.from_clause import plan_from, tables_in
+from fluvial.plan.views.names import Field, Relation
+from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SHUFFLE, Access, Node, Recompute, Traits, Union
+from fluvial.plan.views.selects import SelectPlanner
+from fluvial.plan.views.syntax import (
+    NotDivisibleError,
+    Tree,
+    conjuncts_of,
+    describe,
+    parse_query,
+    print_query,
+    reference,
+    walk,
+)
+
+# The name and type of each column.
+Described = Sequence[tuple[str, str]]
+
+
+@dataclass(frozen=True)
+class Readable:
+    """A table, view or common table expression. Each reader plans it again, and gets nodes and columns of its own."""
+
+    describe: Callable[[], Described]
+    plan: Callable[[], Relation]
+
+    @cached_property
+    def stand_in(self) -> str:
+        """A query with its columns, for the binder."""
+        return "SELECT " + ", ".join(f"NULL::{kind} AS {quote_name(name)}" for name, kind in self.describe())
+
+
+@dataclass(frozen=True)
+class QueryPlanner:
+    """Plans the queries that can read ``readables``, which are by their names in lower case."""
+
+    builder: Builder
+    readables: Mapping[str, Readable]
+
+    def with_query(self, name: str, query: Tree) -> "QueryPlanner":
+        """Return a planner whose queries can also read another query."""
+        readable = Readable(partial(self.describe, query), partial(self.plan_query, query))
+        return replace(self, readables={**self.readables, name.lower(): readable})
+
+    def describe(self, query: Tree) -> Described:
+        """Return the columns of a query. Raises DuckDB's error if it is invalid on its own."""
+        return describe(_with_tables({name: self.readables[name].stand_in for name in self._inputs_of(query)}, query))
+
+    def plan_table(self, name: str) -> Relation:
+        """Return the rows of a table, view or common table expression."""
+        return self.readables[name.lower()].plan()
+
+    def plan_query(self, query: Tree) -> Relation:
+        """Return the rows of a query.
+
+        Raises:
+            NotDivisibleError: it reads columns of a surrounding query.
+        """
+        try:
+            described = self.describe(query)
+        except duckdb.Error:
+            raise NotDivisibleError("a subquery that reads columns of the surrounding query") from None
+        if not self._inputs_of(query):
+            return self._plan_whole(query, described, "constant")
+        try:
+            relation = self._divide(query, described)
+            if [self.builder.types[column] for column in relation.columns] != [kind for _, kind in described]:
+                raise NotDivisibleError("types that depend on the surrounding expression")
+        except NotDivisibleError as obstacle:
+            return self._plan_whole(query, described, f"whole query, because of {obstacle}")
+        except duckdb.Error:
+            return self._plan_whole(query, described, "whole query, because its parts are not valid on their own")
+        for one in relation.fields:
+            if "__c" in self.builder.labels[one.column]:
+                self.builder.labels[one.column] = one.name
+        return relation
+
+    def _inputs_of(self, query: Tree) -> list[str]:
+        return [name for name in tables_in(query) if name in self.readables]
+
+    def _divide(self, query: Tree, described: Described) -> Relation:
+        if any(part.get("class") == "COLLATE" for part in walk(query)):
+            raise NotDivisibleError("COLLATE")
+        planner = self
+        for entry in query["cte_map"]["map"]:
+            planner = planner.with_query(entry["key"], _as_query(entry))
+        names = [name for name, _ in described]
+        if query["type"] == "SELECT_NODE":
+            source = plan_from(planner, query["from_table"], conjuncts_of(query["where_clause"]))
+            return SelectPlanner(planner, query, names).plan(source)
+        if query.get("setop_type") not in ("UNION", "EXCEPT", "INTERSECT"):
+            raise NotDivisibleError("UNION BY NAME")
+        outer = parse_query("SELECT * FROM t") | {"modifiers": query["modifiers"]}
+        return SelectPlanner(planner, outer, names).plan(planner._plan_set_operation(query, described))
+
+    def _plan_set_operation(self, query: Tree, described: Described) -> Relation:
+        builder = self.builder
+        fields = tuple(Field(name, builder.new_column(kind, name)) for name, kind in described)
+        columns = tuple(one.column for one in fields)
+        branches = [self.plan_query(child) for child in query["children"]]
+        inputs = [builder.rename(branch.node, dict(zip(columns, branch.columns, strict=True))) for branch in branches]
+        if query["setop_type"] == "UNION":
+            node = _unite(inputs)
+            if not query["setop_all"]:
+                node, _ = plan_aggregation(builder, node, [reference(column) for column in columns], [])
+            return Relation(node, fields)
+        access = builder.choose_access(columns)
+        select = {column: column for column in (SCOPE, POSITION, *columns)}
+        operator = f" {query['setop_type']} {'ALL ' if query['setop_all'] else ''}"
+        node = Recompute(
+            kind=query["setop_type"].lower(),
+            inputs=tuple(exchange(branch, access.scope) for branch in inputs),
+            columns=columns,
+            traits=replace(inputs[0].traits, place=SHUFFLE, partitioning=access.scope, is_changing=True),
+            select=select,
+            clauses=f"FROM ({operator.join(f'SELECT {_listed(select)} FROM __input{n}' for n in range(len(inputs)))})",
+            accesses=(access,) * len(inputs),
+        )
+        return Relation(node, fields)
+
+    def _plan_whole(self, query: Tree, described: Described, kind: str) -> Relation:
+        inputs = {name: self.plan_table(name) for name in self._inputs_of(query)}
+        tables = {
+            name: f"SELECT {_listed(f'{one.column} AS {quote_name(one.name)}' for one in relation.fields)} FROM __input{number}"
+            for number, (name, relation) in enumerate(inputs.items())
+        }
+        fields = tuple(Field(name, self.builder.new_column(sql_type, name)) for name, sql_type in described)
+        columns = tuple(one.column for one in fields)
+        node = Recompute(
+            kind=kind,
+            inputs=tuple(exchange(relation.node, ()) for relation in inputs.values()),
+            columns=columns,
+            traits=Traits(SHUFFLE, ()),
+            select={SCOPE: "0", POSITION: "0"} | {column: column for column in columns},
+            clauses=f"FROM ({_with_tables(tables, query)}) AS whole({_listed(columns)})",
+            accesses=(Access(),) * len(inputs),
+            has_rows_without_input=True,
+        )
+        return Relation(node, fields)
+
+
+_listed = ", ".join
+
+
+def _with_tables(tables: Mapping[str, str], query: Tree) -> str:
+    definitions = _listed(f"{quote_name(name)} AS ({rows})" for name, rows in tables.items())
+    return f"{'WITH ' if tables else ''}{definitions} SELECT * FROM ({print_query(query)})"
+
+
+def _as_query(entry: Tree) -> Tree:
+    """Return a common table expression as a query with the same names of columns."""
+    query: Tree = entry["value"]["query_node"]
+    if query["type"] == "RECURSIVE_CTE_NODE":
+        raise NotDivisibleError("WITH RECURSIVE")
+    if aliases := entry["value"]["aliases"]:
+        return parse_query(f"SELECT * FROM ({print_query(query)}) AS renamed({_listed(map(quote_name, aliases))})")
+    return query
+
+
+def _unite(inputs: list[Node]) -> Node:
+    if len({node.traits.place for node in inputs}) > 1:
+        inputs = [node if node.traits.place == SHUFFLE else exchange(node, (ID,)) for node in inputs]
+    traits = replace(
+        inputs[0].traits,
+        partitioning=None,
+        not_null=frozenset.intersection(*(node.traits.not_null for node in inputs)),
+        is_changing=any(node.traits.is_changing for node in inputs),
+    )
+    return Union(inputs=tuple(inputs), columns=inputs[0].columns, traits=traits)
