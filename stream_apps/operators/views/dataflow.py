@@ -1,0 +1,128 @@
+"""Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
+
+from dataclasses import dataclass, field
+
+import pyarrow as pa
+
+from fluvial.engine.snapshots import State, part_of, with_prefix
+from fluvial.plan.views.nodes import ID, SIGN, Exchange, Map, Node, Recompute, Scan
+from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.operators.views.changes import Failure, consolidate, numbers_of, with_columns
+from fluvial.stream_apps.operators.views.hashing import mix
+from fluvial.stream_apps.operators.views.mapping import Mapper
+from fluvial.stream_apps.operators.views.recomputing import Recomputer
+from fluvial.stream_apps.operators.views.segments import Segment
+from fluvial.stream_apps.operators.views.workspace import Workspace
+
+# Where the changes of the table arrive. Those of an exchange arrive under its number.
+TABLE = -1
+
+
+@dataclass(slots=True)
+class Refreshed:
+    """The outcome of a refresh.
+
+    Attributes:
+        result: the changes of the view, with the names of its columns. An id has at most one removal and then one addition.
+        exchanged: the changes to send, by the number of their exchange.
+    """
+
+    result: pa.Table | None = None
+    exchanged: dict[int, pa.Table] = field(default_factory=dict)
+    failures: list[Failure] = field(default_factory=list)
+
+
+class Dataflow:
+    """The nodes of one place. Its output follows from the changes, and from where the refreshes are between them."""
+
+    def __init__(self, view: PlannedView, place: str, partition: int, workspace: Workspace) -> None:
+        self._view = view
+        self._place = place
+        self._workspace = workspace
+        own = {number: node for number, node in enumerate(view.nodes) if node.traits.place == place}
+        self._mappers = {
+            number: Mapper(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
+        }
+        self.recomputers = {
+            number: Recomputer(node, view.types, workspace, partition)
+            for number, node in own.items()
+            if isinstance(node, Recompute)
+        }
+        #: The changes since the last refresh.
+        self.inbox: dict[int, list[Segment]] = {}
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether a refresh has anything to do."""
+        return bool(self.inbox) or any(len(recomputer.dirty) for recomputer in self.recomputers.values())
+
+    def receive(self, channel: int, changes: pa.Buffer) -> None:
+        """Keep serialized changes of `TABLE` or of an exchange for the next refresh."""
+        self.inbox.setdefault(channel, []).append(Segment(self._workspace, changes))
+
+    def refresh(self, *, is_backlog: bool) -> Refreshed:
+        """Run all nodes once. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
+        view = self._view
+        arrived = {
+            channel: consolidate(pa.concat_tables(one.open() for one in segments))
+            for channel, segments in self.inbox.items()
+        }
+        self.inbox = {}
+        refreshed = Refreshed()
+        outputs: dict[Node, pa.Table] = {}
+        for number, node in enumerate(view.nodes):
+            inputs = [outputs.pop(one, None) for one in node.inputs]
+            if isinstance(node, Exchange) and inputs[0] is not None:
+                refreshed.exchanged[number] = inputs[0]
+            if node.traits.place != self._place:
+                continue
+            if isinstance(node, Recompute):
+                changes = self.recomputers[number].refresh(inputs, refreshed.failures, is_backlog=is_backlog)
+            elif isinstance(node, Exchange):
+                changes = arrived.get(number)
+            elif isinstance(node, Scan):
+                changes = _rename(arrived[TABLE], list(node.fields.values()), list(node.fields)) if arrived else None
+            elif isinstance(node, Map):
+                changes = None if inputs[0] is None else self._mappers[number].apply(inputs[0], refreshed.failures)
+            else:
+                changes = _unite(inputs)
+            if changes is not None and len(changes):
+                outputs[node] = changes
+        if (result := outputs.get(view.nodes[-1])) is not None:
+            refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
+        return refreshed
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        state: State = {
+            f"inbox.{channel}.{number}": segment.state()
+            for channel, segments in self.inbox.items()
+            for number, segment in enumerate(segments)
+        }
+        for number, recomputer in self.recomputers.items():
+            state |= with_prefix(f"node{number}", recomputer.state())
+        return state
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
+            self.inbox.setdefault(channel, []).append(
+                Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"])
+            )
+        for number, recomputer in self.recomputers.items():
+            recomputer.restore(part_of(f"node{number}", arrays))
+
+
+def _rename(changes: pa.Table, old_names: list[str], new_names: list[str]) -> pa.Table:
+    return changes.select([ID, SIGN, *old_names]).rename_columns([ID, SIGN, *new_names])
+
+
+def _unite(inputs: list[pa.Table | None]) -> pa.Table | None:
+    # Two inputs may read the same rows.
+    parts = [
+        with_columns(rows, {ID: mix(numbers_of(rows, ID), number)})
+        for number, rows in enumerate(inputs)
+        if rows is not None
+    ]
+    return pa.concat_tables(parts) if parts else None

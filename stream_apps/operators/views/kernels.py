@@ -1,0 +1,94 @@
+"""Compiled loops over the sort keys of stored rows: three int64 arrays, with scope, position and id."""
+
+import numpy as np
+
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.records import I64
+from fluvial.compiling import allocating, inlined
+
+Keys = tuple[I64, I64, I64]
+
+
+def sort_keys(keys: Keys) -> I64:
+    """Return the rows in the order of their keys; equal ones keep their order. Sorted stretches are only merged."""
+    order: I64 = _merge_sort(*map(read_only, keys))
+    return order
+
+
+def search_keys(keys: Keys, sought: Keys) -> I64:
+    """Return for each sought key how many of the sorted ``keys`` are smaller."""
+    counts: I64 = _search(*map(read_only, (*keys, *sought)))
+    return counts
+
+
+@inlined
+def _is_less(scope: int, position: int, row_id: int, other_scope: int, other_position: int, other_id: int) -> bool:
+    if scope != other_scope:
+        return scope < other_scope
+    if position != other_position:
+        return position < other_position
+    return row_id < other_id
+
+
+@allocating
+def _merge_sort(scopes: I64, positions: I64, ids: I64) -> I64:
+    count = len(scopes)
+    order = np.arange(count)
+    merged = np.empty(count, np.int64)
+    bounds = np.zeros(count + 2, np.int64)
+    stretches = 0
+    for row in range(1, count + 1):
+        if row == count or _is_less(
+            scopes[row], positions[row], ids[row], scopes[row - 1], positions[row - 1], ids[row - 1]
+        ):
+            stretches += 1
+            bounds[stretches] = row
+    while stretches > 1:
+        for first in range(0, stretches, 2):
+            left = bounds[first]
+            middle = bounds[first + 1]
+            right = middle
+            end = bounds[min(first + 2, stretches)]
+            for target in range(left, end):
+                takes_right = left == middle
+                if not takes_right and right < end:
+                    a = order[right]
+                    b = order[left]
+                    takes_right = _is_less(scopes[a], positions[a], ids[a], scopes[b], positions[b], ids[b])
+                if takes_right:
+                    merged[target] = order[right]
+                    right += 1
+                else:
+                    merged[target] = order[left]
+                    left += 1
+            bounds[first // 2 + 1] = end
+        stretches = (stretches + 1) // 2
+        order, merged = merged, order
+    return order
+
+
+@allocating
+def _search(scopes: I64, positions: I64, ids: I64, sought_scopes: I64, sought_positions: I64, sought_ids: I64) -> I64:
+    counts = np.empty(len(sought_scopes), np.int64)
+    low = 0
+    for number in range(len(counts)):
+        scope = sought_scopes[number]
+        position = sought_positions[number]
+        row_id = sought_ids[number]
+        # Sought keys mostly ascend, so the search gallops on from the previous result.
+        if low > 0 and not _is_less(scopes[low - 1], positions[low - 1], ids[low - 1], scope, position, row_id):
+            low = 0
+        high = low
+        step = 1
+        while high < len(scopes) and _is_less(scopes[high], positions[high], ids[high], scope, position, row_id):
+            low = high + 1
+            high = min(high + step, len(scopes))
+            step *= 4
+        while low < high:
+            middle = (low + high) >> 1
+            if _is_less(scopes[middle], positions[middle], ids[middle], scope, position, row_id):
+                low = middle + 1
+            else:
+                high = middle
+        counts[number] = low
+    return counts

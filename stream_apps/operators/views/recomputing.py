@@ -1,0 +1,244 @@
+"""Runs a `Recompute`: stores changes, marks the output that reads them as dirty, and computes that again.
+
+A late event, an update and a deletion are all just changes. The stored output says what has to be removed.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.engine.snapshots import State, part_of, with_prefix
+from fluvial.plan.views.nodes import (
+    ID,
+    IDENTITY,
+    IS_STALE,
+    POSITION,
+    SCOPE,
+    SIGN,
+    UNLIMITED,
+    Access,
+    Recompute,
+    Total,
+    is_time,
+)
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.operators.views.changes import (
+    ADDED,
+    Failure,
+    find_difference,
+    is_among,
+    keys_of,
+    number_repetitions,
+    numbers_of,
+    take_rows,
+    with_columns,
+    with_sign,
+)
+from fluvial.stream_apps.operators.views.hashing import hash_rows, mix, positions_of
+from fluvial.stream_apps.operators.views.reach import find_affected, find_needed
+from fluvial.stream_apps.operators.views.regions import NO_REGIONS, Regions
+from fluvial.stream_apps.operators.views.store import Store
+from fluvial.stream_apps.operators.views.workspace import (
+    MEMORY_HINT,
+    ExpressionError,
+    ViewResourceError,
+    Workspace,
+    format_rows,
+    select_list,
+)
+
+# One refresh reads about so many rows, or twice its changes. The remaining regions stay dirty.
+ROWS_PER_REFRESH = 400_000
+# In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
+READS_PER_CHANGE = 4
+_KEYS = (SCOPE, POSITION, ID, SIGN)
+
+
+class Recomputer:
+    """One node in one partition.
+
+    Attributes:
+        stores: one for each input, and the last one for the output.
+        dirty: the regions whose output may be outdated.
+        rows_read: how many stored rows the last refresh has read.
+    """
+
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        self._node = node
+        self._types = types
+        self._workspace = workspace
+        self._partition = partition
+        self._identity = [column for column in node.select if column.startswith(IDENTITY)]
+        self._values = [column for column in node.select if column in types and column not in _KEYS]
+        self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
+        is_by_time = all(_is_near_in_time(access, types) for access in node.accesses)
+        self.stores = [
+            Store(workspace, workspace.schema_of([*_KEYS, *columns], types), is_by_time=is_by_time)
+            for columns in (*(one.columns for one in node.inputs), self._values)
+        ]
+        self._output = self.stores[-1]
+        self.dirty = (
+            Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and partition == 0 else NO_REGIONS
+        )
+        # The regions whose statement has failed. Any change of their scope tries them again.
+        self._failed = NO_REGIONS
+        self._credit = 0
+        # Where the last refresh has stopped, so that busy scopes do not keep the others waiting.
+        self._last_scope = 0
+        self.rows_read = 0
+
+    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        """Apply the changes of each input, and return those of the output."""
+        outputs = [self._output.empty]
+        changed_rows = 0
+        for changes, access, store in zip(inputs, self._node.accesses, self.stores, strict=False):
+            if changes is None:
+                continue
+            changed_rows += len(changes)
+            changes = store.write(
+                with_columns(
+                    changes, {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
+                )
+            )
+            self._retry_failed(numbers_of(changes, SCOPE))
+            if isinstance(self._node, Total):
+                outputs.append(self._update_totals(changes))
+            else:
+                self.dirty |= find_affected(store, access, Regions.of_sorted(keys_of(changes)))
+        self._credit += READS_PER_CHANGE * changed_rows
+        self.rows_read = 0
+        if len(self.dirty):
+            outputs.append(
+                self._recompute_dirty(max(ROWS_PER_REFRESH, 2 * changed_rows), failures, is_backlog=is_backlog)
+            )
+        self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
+        return pa.concat_tables(outputs).select([ID, SIGN, *self._node.columns])
+
+    def _retry_failed(self, changed_scopes: I64) -> None:
+        if len(self._failed):
+            has_changed = is_among(self._failed.scopes, changed_scopes)
+            self.dirty |= self._failed[has_changed]
+            self._failed = self._failed[~has_changed]
+
+    def _update_totals(self, changes: pa.Table) -> pa.Table:
+        changes = take_rows(changes, ~is_among(numbers_of(changes, SCOPE), self.dirty.scopes))
+        if not len(changes):
+            return self._output.empty
+        regions = Regions.of_sorted(keys_of(changes))
+        old = self._output.read(regions)
+        try:
+            new = self._workspace.run(self._query, [changes, old], self._types)
+        except ExpressionError:  # recomputing finds the group
+            self.dirty |= regions
+            return self._output.empty
+        if len(stale := numbers_of(new.filter(new[IS_STALE]), SCOPE)):
+            self.dirty |= regions[is_among(regions.scopes, stale)]
+            old, new = (take_rows(rows, ~is_among(numbers_of(rows, SCOPE), stale)) for rows in (old, new))
+        return self._replace(old, [new])
+
+    def _recompute_dirty(self, most_rows: int, failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        needed = [
+            find_needed(store, access, self.dirty)
+            for store, access in zip(self.stores, self._node.accesses, strict=False)
+        ]
+        costs = np.zeros(len(self.dirty), np.int64)
+        for store, regions in zip(self.stores, needed, strict=False):
+            costs += store.count(_without_overlaps(regions))
+        if is_backlog and costs.sum() > self._credit:
+            return self._output.empty
+        turn = np.roll(np.arange(len(costs)), -int(self.dirty.scopes.searchsorted(self._last_scope, "right")))
+        turn = turn[np.cumsum(costs[turn]) - costs[turn] <= max(most_rows, 2 * costs[turn[0]])]
+        self._last_scope = int(self.dirty.scopes[turn[-1]])
+        self._require_memory(int(costs[turn].max()))
+        self.rows_read = int(costs[turn].sum())
+        is_chosen = np.zeros(len(costs), np.bool_)
+        is_chosen[turn] = True
+        chosen = self.dirty[is_chosen]
+        self.dirty = self.dirty[~is_chosen]
+        return self._replace(
+            self._output.read(chosen), self._compute(chosen, [regions[is_chosen] for regions in needed], failures)
+        )
+
+    def _require_memory(self, rows: int) -> None:
+        # Rows are in memory twice while they are sorted.
+        if (
+            rows > ROWS_PER_REFRESH
+            and 2 * rows * max(store.row_bytes for store in self.stores[:-1]) > self._workspace.memory_bytes / 2
+        ):
+            raise ViewResourceError(f"one scope of its step '{self._node.kind}' has {rows:,} rows", hint=MEMORY_HINT)
+
+    def _compute(self, regions: Regions, needed: Sequence[Regions], failures: list[Failure]) -> list[pa.Table]:
+        """Return the output in some regions. If the statement fails, halve them until the failing ones are found."""
+        inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
+        previous = [self._output.empty] if isinstance(self._node, Total) else []
+        try:
+            rows = self._workspace.run(self._query, [*inputs, *previous], self._types)
+            # Rows at the edges were only read for their neighbours, and lack their own.
+            return [take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))]
+        except ExpressionError as error:
+            message = str(error)
+        if len(regions) > 1:
+            halves = (slice(len(regions) // 2), slice(len(regions) // 2, None))
+            return [
+                rows
+                for half in halves
+                for rows in self._compute(regions[half], [some[half] for some in needed], failures)
+            ]
+        self._failed |= regions
+        groups = [
+            values
+            for rows, access in zip(inputs, self._node.accesses, strict=True)
+            for values in format_rows(self._workspace, rows[:1], list(dict.fromkeys(access.scope)), self._types)
+        ]
+        failures.append(Failure(message, groups[0] if groups else {}))
+        return []
+
+    def _replace(self, old: pa.Table, results: Sequence[pa.Table]) -> pa.Table:
+        """Store the results of the statement instead of some old rows, and return the difference."""
+        new = self._output.empty
+        contents = np.zeros(0, np.int64)
+        if results:
+            new = pa.concat_tables(results)
+            contents = hash_rows(new, self._values)
+            # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
+            ids = hash_rows(new, (SCOPE, POSITION, *self._identity), self._partition)
+            new = with_columns(new, {ID: mix(ids, number_repetitions(ids, contents))})
+            new = with_sign(new, ADDED).select(self._output.schema.names)
+        return self._output.write(find_difference(old, hash_rows(old, self._values), new, contents))
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        state: State = {
+            "dirty": self.dirty.as_array().T.copy(),
+            "failed": self._failed.as_array().T.copy(),
+            "progress": np.array([self._credit, self._last_scope], np.int64),
+        }
+        for number, store in enumerate(self.stores):
+            state |= with_prefix(f"store{number}", store.state())
+        return state
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self.dirty = Regions(*arrays["dirty"].T.copy())
+        self._failed = Regions(*arrays["failed"].T.copy())
+        self._credit, self._last_scope = arrays["progress"].tolist()
+        for number, store in enumerate(self.stores):
+            store.restore(part_of(f"store{number}", arrays))
+
+
+def _is_near_in_time(access: Access, types: Mapping[str, str]) -> bool:
+    """Return whether reads have a known range of times."""
+    is_bounded = all(
+        reach.distance < UNLIMITED and not reach.rows and not reach.gap for reach in (access.before, access.after)
+    )
+    return is_bounded and access.position is not None and is_time(types[access.position])
+
+
+def _without_overlaps(ascending: Regions) -> Regions:
+    """Let each region begin after the one before it, so that rows which several of them need count once."""
+    firsts = ascending.firsts.copy()
+    follows = 1 + np.flatnonzero(ascending.scopes[1:] == ascending.scopes[:-1])
+    firsts[follows] = np.maximum(firsts[follows], ascending.lasts[follows - 1] + 1)
+    return Regions(ascending.scopes, firsts, ascending.lasts)

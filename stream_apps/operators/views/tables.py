@@ -1,0 +1,111 @@
+"""Turns the records of a table's partition into changes of its rows."""
+
+from collections.abc import Sequence
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.columnar.records import I64, Mask
+from fluvial.declare.views import SqlTable
+from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access
+from fluvial.stream_apps.operators.views.changes import (
+    ADDED,
+    REMOVED,
+    keys_of,
+    numbers_of,
+    starts_of,
+    take_rows,
+    with_columns,
+    with_sign,
+)
+from fluvial.stream_apps.operators.views.hashing import hash_rows, positions_of
+from fluvial.stream_apps.operators.views.kernels import sort_keys
+from fluvial.stream_apps.operators.views.regions import Regions
+from fluvial.stream_apps.operators.views.store import Store
+from fluvial.stream_apps.operators.views.workspace import Workspace
+
+_PARTITION_BITS = 16
+_KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
+
+
+def offset_of_event(ids: I64) -> I64:
+    """Return the offsets of the events with some ids."""
+    return ids >> _PARTITION_BITS
+
+
+class StoredTable:
+    """The columns ``fields`` of a table's rows in one partition.
+
+    Repetitions, updates and erasures all need the earlier row, however old it is, so every row is kept.
+
+    Attributes:
+        schema: that of the records that `apply` takes.
+    """
+
+    def __init__(self, table: SqlTable, fields: Sequence[str], workspace: Workspace, partition: int) -> None:
+        self._table = table
+        self._partition = partition
+        types = _KEY_TYPES | {column.name: column.type for column in table.columns}
+        self.schema = workspace.schema_of(fields, types)
+        # Events without an identity are never looked up.
+        is_by_time = not table.primary_key and (not table.identity or table.time in table.identity)
+        self.store = Store(workspace, workspace.schema_of([*_KEY_TYPES, *fields], types), is_by_time=is_by_time)
+
+    def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
+        """Store the next records, and return the changes. Their net effect does not depend on how the log is cut."""
+        records = with_sign(with_columns(records, {ID: offsets << _PARTITION_BITS | self._partition}), ADDED)
+        changes = self._replace_versions(records) if self._table.primary_key else self._drop_repetitions(records)
+        return changes.drop_columns([SCOPE, POSITION])
+
+    def _drop_repetitions(self, events: pa.Table) -> pa.Table:
+        table = self._table
+        ids = numbers_of(events, ID)
+        identities, has_identity = self._choose_identities(events)
+        names = [name for name in table.identity_columns if name != table.time]
+        scopes = np.where(has_identity, hash_rows(identities, names), ids)
+        if table.time in table.identity:
+            positions = positions_of(events, Access(position=table.time))
+        else:  # 64 bits alone could collide among billions of events
+            positions = hash_rows(identities, names, seed=1) >> 3
+        events = with_columns(events, {SCOPE: scopes, POSITION: positions})
+        order = sort_keys((scopes, positions, ids))
+        if table.identity:
+            order = order[starts_of(scopes[order], positions[order])]
+            regions = Regions(scopes[order], positions[order], positions[order])
+            begins, ends = regions.locate(keys_of(self.store.read(regions, list(_KEY_TYPES))))
+            order = order[begins == ends]
+        self.store.write(take_rows(events, order))
+        is_new = np.zeros(len(events), np.bool_)
+        is_new[order] = True
+        return take_rows(events, is_new)
+
+    def _choose_identities(self, events: pa.Table) -> tuple[pa.Table, Mask]:
+        """Return events in which only the deciding one of alternative columns has a value, and which have an identity."""
+        has_identity = np.full(len(events), bool(self._table.identity))
+        for part in self._table.identity:
+            is_decided = np.zeros(len(events), np.bool_)
+            for name in (part,) if isinstance(part, str) else part:
+                if is_decided.any():
+                    events = with_columns(events, {name: pc.if_else(is_decided, None, events[name])})
+                is_decided |= events[name].is_valid().to_numpy()
+            has_identity &= is_decided
+        return events, has_identity
+
+    def _replace_versions(self, records: pa.Table) -> pa.Table:
+        table = self._table
+        scopes = hash_rows(records, table.primary_key)
+        ids = hash_rows(records, table.primary_key, seed=1 + self._partition)
+        records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
+        stored = self.store.read(Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids)))
+        versions = pa.concat_tables([stored, records.select(stored.schema.names)])
+        # The sort is stable, so the last of equal versions is the last in the log.
+        sort_columns = [(name, "ascending", "at_start") for name in (SCOPE, ID, *table.version)]
+        order = pc.sort_indices(versions.combine_chunks(), sort_columns).to_numpy().astype(np.int64)
+        newest = order[np.roll(starts_of(numbers_of(versions, SCOPE)[order], numbers_of(versions, ID)[order]), -1)]
+        is_replaced = np.ones(len(stored), np.bool_)
+        is_replaced[newest[newest < len(stored)]] = False
+        removed = with_sign(take_rows(stored, is_replaced), REMOVED)
+        changes = self.store.write(pa.concat_tables([removed, take_rows(versions, newest[newest >= len(stored)])]))
+        # A deleted row stays in the store: its version keeps an older record from bringing it back.
+        return changes.filter(pc.invert(changes[table.deleted].fill_null(False))) if table.deleted else changes

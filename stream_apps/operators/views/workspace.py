@@ -1,0 +1,152 @@
+"""What the views of one process share: a database, a folder for their rows, and the limits of both."""
+
+import shutil
+import tempfile
+import threading
+import weakref
+from collections.abc import Mapping, Sequence
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+
+from fluvial.errors import FluvialError
+from fluvial.plan.views.database import open_database
+
+# Arrow would lose values of these types, so they pass between nodes as text.
+_TEXT_TYPES = ("ENUM(", "UNION(", "VARIANT", "BIGNUM", "UHUGEINT", "TIME WITH TIME ZONE", "GEOMETRY")
+# Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
+_SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
+MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fluvial explain` shows them"
+DISK_HINT = "free space in worker.view_cache_dir, raise worker.view_disk_mb, or start further workers"
+
+
+class ViewResourceError(FluvialError):
+    """A view needs more memory or disk than the worker has."""
+
+
+class ExpressionError(Exception):
+    """An expression fails for some value."""
+
+
+def carrier_type(sql_type: str) -> str:
+    """Return the SQL type in which values pass between nodes."""
+    return "VARCHAR" if sql_type.rstrip("[]") == "BIT" or any(name in sql_type for name in _TEXT_TYPES) else sql_type
+
+
+class _Slot:
+    """A table that is registered once and gets other rows for each statement. Registering costs as much as a small query."""
+
+    def __init__(self, name: str, schema: pa.Schema) -> None:
+        self.name = name
+        self.empty = schema.empty_table()
+        self.rows = self.empty
+
+    def __arrow_c_schema__(self) -> Any:
+        return self.rows.schema.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
+        return self.rows.__arrow_c_stream__()
+
+
+class Workspace:
+    """Thread-safe. The folder is a cache: checkpoints have all rows, and it is deleted with this object."""
+
+    def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="fluvial-views-", dir=parent))
+        weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
+        self.memory_bytes = memory_bytes
+        self._disk_bytes = disk_bytes
+        self._file_sizes: dict[Path, int] = {}
+        self._file_numbers = count()
+        self._database = open_database(memory_bytes // 4, str(self.folder / "spill"))
+        self._threads = threading.local()
+        self._arrow_types: dict[str, pa.DataType] = {}
+
+    def write_file(self, content: pa.Buffer) -> Path:
+        """Store bytes until `remove_file`.
+
+        Raises:
+            ViewResourceError: the disk is full, or the limit is reached.
+        """
+        if sum(self._file_sizes.copy().values()) + content.size > self._disk_bytes:
+            raise ViewResourceError(
+                f"views need more than {self._disk_bytes >> 20} MB in {self.folder}", hint=DISK_HINT
+            )
+        path = self.folder / f"{next(self._file_numbers)}.arrow"
+        try:
+            path.write_bytes(content)
+        except OSError as error:
+            raise ViewResourceError(
+                f"cannot write the rows of views to {path}: {error.strerror}", hint=DISK_HINT
+            ) from None
+        self._file_sizes[path] = content.size
+        return path
+
+    def remove_file(self, path: Path) -> None:
+        """Delete a file of `write_file`."""
+        path.unlink(missing_ok=True)
+        del self._file_sizes[path]
+
+    def schema_of(self, columns: Sequence[str], types: Mapping[str, str]) -> pa.Schema:
+        """Return the schema in which `run` returns columns."""
+        for sql_type in {types[column] for column in columns} - self._arrow_types.keys():
+            self._arrow_types[sql_type] = self.run(f"SELECT NULL::{carrier_type(sql_type)}", [], types).schema.types[0]
+        return pa.schema([(column, self._arrow_types[types[column]]) for column in columns])
+
+    def run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str]) -> pa.Table:
+        """Return the result of a query over ``__input0``, ``__input1`` and so on, whose columns have these SQL types.
+
+        Raises:
+            ExpressionError: it fails for these rows.
+            ViewResourceError: it needs too much memory.
+        """
+        thread = self._threads
+        if not hasattr(thread, "cursor"):
+            thread.cursor = self._database.cursor()
+            thread.slots = {}
+        slots = [self._find_slot(number, rows.schema) for number, rows in enumerate(inputs)]
+        tables = []
+        for number, (slot, rows) in enumerate(zip(slots, inputs, strict=True)):
+            slot.rows = rows
+            columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in rows.schema.names)
+            tables.append(f"__input{number} AS (SELECT {columns} FROM {slot.name})")
+        try:
+            return thread.cursor.sql(f"WITH {', '.join(tables)} {query}" if tables else query).to_arrow_table()
+        except duckdb.OutOfMemoryException as error:
+            raise ViewResourceError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
+        except _SYSTEM_ERRORS:
+            raise
+        except duckdb.Error as error:
+            raise ExpressionError(str(error).splitlines()[0]) from None
+        finally:
+            for slot in slots:
+                slot.rows = slot.empty
+
+    def _find_slot(self, number: int, schema: pa.Schema) -> _Slot:
+        slots: dict[tuple[int, pa.Schema], _Slot] = self._threads.slots
+        slot = slots.get((number, schema))
+        if slot is None:
+            slot = slots[number, schema] = _Slot(f"__rows{len(slots)}", schema)
+            self._threads.cursor.register(slot.name, slot)
+        return slot
+
+
+def select_list(expressions: Mapping[str, str], types: Mapping[str, str]) -> str:
+    """Return the columns of a ``SELECT`` whose result has the schema of `Workspace.schema_of`."""
+    return ", ".join(
+        f"CAST({text} AS {carrier_type(types[column])}) AS {column}" if column in types else f"{text} AS {column}"
+        for column, text in expressions.items()
+    )
+
+
+def format_rows(
+    workspace: Workspace, rows: pa.Table, columns: Sequence[str], types: Mapping[str, str]
+) -> list[dict[str, Any]]:
+    """Return the beginnings of some values as texts, for error messages."""
+    if not columns:
+        return [{}] * len(rows)
+    texts = ", ".join(f"left({column}::VARCHAR, 200) AS {column}" for column in columns)
+    return list(workspace.run(f"SELECT {texts} FROM __input0", [rows], types).to_pylist())

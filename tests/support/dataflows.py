@@ -1,0 +1,204 @@
+"""Runs the nodes of a view in several partitions without Kafka, and compares its rows with DuckDB's."""
+
+import math
+import random
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from functools import cache
+from zlib import crc32
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.declare.views import SqlColumn, SqlTable, View
+from fluvial.plan.views.database import open_database
+from fluvial.plan.views.nodes import ID, SHUFFLE, SIGN
+from fluvial.plan.views.planner import plan_view
+from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
+from fluvial.stream_apps.operators.views.segments import serialize_rows
+from fluvial.stream_apps.operators.views.shuffle import cut_pieces
+from fluvial.stream_apps.operators.views.tables import StoredTable
+from fluvial.stream_apps.operators.views.workspace import Workspace
+
+PARTITIONS = 2
+START = datetime(2026, 3, 28, 22, tzinfo=UTC)
+INSTANT = "TIMESTAMP WITH TIME ZONE"
+READINGS = SqlTable(
+    "readings",
+    "readings",
+    (
+        SqlColumn("meter", "VARCHAR", is_nullable=False),
+        SqlColumn("t", INSTANT, is_nullable=False),
+        SqlColumn("site", "VARCHAR"),
+        SqlColumn("power", "DOUBLE"),
+        SqlColumn("n", "INTEGER"),
+        SqlColumn("tags", "VARCHAR[]"),
+    ),
+    key="meter",
+    time="t",
+    identity=("meter", "t"),
+)
+ORDERS = SqlTable(
+    "orders",
+    "orders",
+    (
+        SqlColumn("id", "BIGINT", is_nullable=False),
+        SqlColumn("version", "BIGINT", is_nullable=False),
+        SqlColumn("gone", "BOOLEAN"),
+        SqlColumn("meter", "VARCHAR"),
+        SqlColumn("placed", INSTANT),
+        SqlColumn("amount", "DECIMAL(12,2)"),
+        SqlColumn("weight", "DOUBLE"),
+    ),
+    key="id",
+    primary_key=("id",),
+    version=("version",),
+    deleted="gone",
+)
+TABLES = {table.name: table for table in (READINGS, ORDERS)}
+
+
+@cache
+def shared_workspace():
+    return Workspace(None, 1 << 30, 1 << 30)
+
+
+@cache
+def reference_database():
+    return open_database(1 << 30)
+
+
+def plan(select):
+    return plan_view(View("v", select), list(TABLES.values()), (), "fluvial.v")
+
+
+def random_records(rng, count=60):
+    """Return the shuffled and partly repeated records of both tables. No two readings, and no two orders, share a time."""
+
+    def maybe(value):
+        return None if rng.random() < 0.15 else value
+
+    readings = [
+        {
+            "meter": rng.choice("abd"),
+            "t": START + timedelta(minutes=minute),
+            "site": maybe(rng.choice(["north", "south", ""])),
+            "power": maybe(rng.randrange(-20, 40) / 4),
+            "n": maybe(rng.randrange(8)),
+            "tags": maybe(rng.choices("xyz", k=rng.randrange(3))),
+        }
+        for minute in rng.sample(range(4 * count), count)
+    ]
+    orders = [
+        {
+            "id": rng.randrange(count // 3),
+            "version": version,
+            "gone": maybe(rng.random() < 0.3),
+            "meter": maybe(rng.choice("abe")),
+            "placed": maybe(START + timedelta(minutes=minute)),
+            "amount": maybe(Decimal(rng.randrange(-3, 9)) / 4),
+            "weight": maybe(rng.choice([0.1, 2.5, 7.0, 1e20])),
+        }
+        for version, minute in enumerate(rng.sample(range(4 * count), count))
+    ]
+    return {
+        name: rng.sample(rows + rows[: count // 5], count + count // 5)
+        for name, rows in (("readings", readings), ("orders", orders))
+    }
+
+
+class Partitions:
+    """All partitions of one view."""
+
+    def __init__(self, view):
+        self.view = view
+        self.rows = {}
+        self.failures = []
+        self._offset = 0
+        places = [(place, partition) for place in view.topics for partition in range(PARTITIONS)]
+        self.flows = {place: Dataflow(view, *place, shared_workspace()) for place in places}
+        self._tables = {
+            (name, partition): StoredTable(view.tables[name], view.fields_of(name), shared_workspace(), partition)
+            for name, partition in places
+            if name != SHUFFLE
+        }
+
+    def send(self, name, records):
+        for partition in range(PARTITIONS) if name in self.view.tables else ():
+            own = [
+                record for record in records if crc32(str(record[TABLES[name].key]).encode()) % PARTITIONS == partition
+            ]
+            table = self._tables[name, partition]
+            changes = table.apply(pa.Table.from_pylist(own, table.schema), self._offset + np.arange(len(own)))
+            self._offset += len(own)
+            self.flows[name, partition].receive(TABLE, serialize_rows(changes))
+
+    def restart(self):
+        for place, flow in self.flows.items():
+            self.flows[place] = Dataflow(self.view, *place, shared_workspace())
+            self.flows[place].restore(flow.state())
+
+    def settle(self):
+        while any(flow.is_dirty for flow in self.flows.values()):
+            self.refresh(is_backlog=False)
+
+    def refresh(self, *, is_backlog):
+        for flow in self.flows.values():
+            refreshed = flow.refresh(is_backlog=is_backlog)
+            self.failures += refreshed.failures
+            for number, changes in refreshed.exchanged.items():
+                for piece in cut_pieces(self.view.nodes[number], changes, PARTITIONS):
+                    self.flows[SHUFFLE, piece.partition].receive(number, pa.py_buffer(piece.rows))
+            for change in refreshed.result.to_pylist() if refreshed.result else ():
+                row_id = change.pop(ID)
+                is_added = change.pop(SIGN) > 0
+                row = tuple(change.values())
+                if is_added:
+                    assert row_id not in self.rows
+                    assert all(column.is_nullable or change[column.name] is not None for column in self.view.columns)
+                    self.rows[row_id] = row
+                else:
+                    assert_same_rows([self.rows.pop(row_id)], [row])
+
+
+def rows_by_sql(select, records):
+    with reference_database().cursor() as cursor:
+        for name, table in TABLES.items():
+            types = {column.name: column.type for column in table.columns}
+            cursor.register(
+                f"{name}_log", pa.Table.from_pylist(records[name], shared_workspace().schema_of(list(types), types))
+            )
+        cursor.execute(
+            """CREATE TEMP TABLE readings AS SELECT DISTINCT * FROM readings_log;
+            CREATE TEMP TABLE orders AS FROM orders_log
+            QUALIFY row_number() OVER (PARTITION BY id ORDER BY version DESC) = 1 AND gone IS NOT true"""
+        ).fetchall()
+        return list(zip(*(column.to_pylist() for column in cursor.sql(select).to_arrow_table().columns), strict=True))
+
+
+def assert_same_rows(actual, expected):
+    def order(row):
+        return [f"{value + 0.0:.7g}" if isinstance(value, float) else str(value) for value in row]
+
+    def is_equal(first, second):
+        return str(first) == str(second) or (
+            isinstance(first, float) and second is not None and math.isclose(first, second, abs_tol=1e-12)
+        )
+
+    assert len(actual) == len(expected), (sorted(map(order, actual))[:5], sorted(map(order, expected))[:5])
+    for row, other in zip(sorted(actual, key=order), sorted(expected, key=order), strict=True):
+        assert all(map(is_equal, row, other)), (row, other)
+
+
+def check_view(view, seed):
+    """Send random records in ever smaller batches, with restarts, and compare the rows with SQL."""
+    records = random_records(random.Random(seed))
+    partitions = Partitions(view)
+    for begin, end in ((0, 45), (45, 62), (62, 68), (68, 72)):
+        for name, rows in records.items():
+            partitions.send(name, rows[begin:end])
+        partitions.refresh(is_backlog=begin == 45)
+        partitions.restart()
+    partitions.settle()
+    assert partitions.failures == []
+    assert_same_rows(list(partitions.rows.values()), rows_by_sql(view.declared.select, records))

@@ -1,0 +1,14 @@
+SELECT t, id FROM readings r, orders o WHERE r.n = o.id AND power > 0; -- exchange exchange join
+SELECT * FROM readings FULL JOIN orders USING (meter); -- exchange exchange join
+SELECT meter, t, id FROM readings RIGHT JOIN orders USING (meter); -- exchange exchange join
+SELECT id, count(t) AS c FROM orders o LEFT JOIN readings r ON r.meter = o.meter AND t BETWEEN placed - INTERVAL 5 MINUTE AND placed + INTERVAL 25 MINUTE GROUP BY id; -- exchange exchange join total exchange merge
+SELECT a.t, b.t AS later FROM readings a JOIN readings b ON a.meter = b.meter AND b.t > a.t AND b.t - INTERVAL 9 MINUTE <= a.t; -- join
+SELECT t, id FROM readings r ASOF LEFT JOIN orders o ON r.meter = o.meter AND t > placed; -- exchange exchange join
+SELECT t, id FROM orders o ASOF JOIN readings r ON r.meter = o.meter AND t >= placed; -- exchange exchange join
+SELECT t FROM readings ANTI JOIN orders ON n = id; -- exchange exchange join
+SELECT t FROM readings WHERE n IN (SELECT id FROM orders); -- exchange exchange subquery
+SELECT id FROM orders WHERE id NOT IN (SELECT n FROM readings WHERE n < 5); -- exchange exchange subquery
+SELECT t FROM readings r WHERE power > (SELECT avg(power) FROM readings WHERE meter = r.meter); -- subquery
+SELECT id, EXISTS (FROM readings WHERE n = id) AS e FROM orders; -- exchange exchange subquery
+SELECT meter, count(*) / (SELECT count(*) FROM readings) AS share FROM readings GROUP BY meter; -- total exchange total exchange merge subquery
+SELECT i, count(id) AS c FROM range(4) r(i) LEFT JOIN orders ON id = i GROUP BY i; -- constant exchange exchange join total

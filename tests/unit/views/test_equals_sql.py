@@ -1,0 +1,23 @@
+"""Each statement in cases/*.sql gives DuckDB's rows. Its comment names the nodes with a state that it is planned as."""
+
+from pathlib import Path
+
+import pytest
+
+from fluvial.plan.views.nodes import Exchange, Recompute
+from support.dataflows import check_view, plan
+
+pytestmark = pytest.mark.slow
+CASES = [
+    pytest.param(*line.split("; --"), id=f"{path.stem}:{number}")
+    for path in sorted((Path(__file__).parent / "cases").glob("*.sql"))
+    for number, line in enumerate(path.read_text().splitlines(), 1)
+]
+
+
+@pytest.mark.parametrize(("select", "expected_nodes"), CASES)
+def test_view_equals_sql(select, expected_nodes):
+    view = plan(select)
+    check_view(view, seed=len(select))
+    kinds = [getattr(node, "kind", "exchange") for node in view.nodes if isinstance(node, Exchange | Recompute)]
+    assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
