@@ -13,7 +13,7 @@ from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.engine.keys import record_keys
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.protocol import Copies, StageOutput
+from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
@@ -59,16 +59,28 @@ def encode_output(
             *parts,
             *((writers.alerts, record_keys(alerts, ("rule", "key")), alerts) for alerts in output.alerts),
             *((plan.late_topic, keys, columns) for keys, columns in output.late),
-            *((records.topic, records.keys, records.columns) for records in output.plain),
         )
     ]
     encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
-    if output.dead:
-        letters = [ProducerRecord(letter.key, writers.dead_letter.write(letter.fields)) for letter in output.dead]
+    encoded += [_encode_plain(records, writers.encoders[records.topic]) for records in output.plain]
+    if output.marks:
+        encoded.append(EncodedRecords(plan.topic, output.marks))
+    if dead := output.dead + output.failures:
+        letters = [ProducerRecord(letter.key, writers.dead_letter.write(letter.fields)) for letter in dead]
         encoded.append(EncodedRecords(plan.dead_letter_topic, letters))
     for copies in output.rekeyed:
         encoded += _encode_copies(copies, writers, partitions[copies.rekey.topic])
     return encoded
+
+
+def _encode_plain(records: TopicColumns, encoder: Encoder) -> EncodedColumns | EncodedRecords:
+    values = encoder.encode(records.columns)
+    if records.partitions is None:
+        return EncodedColumns(records.topic, records.keys, values)
+    addressed = zip(records.keys.tolist(), values.tolist(), records.partitions, strict=True)
+    return EncodedRecords(
+        records.topic, [ProducerRecord(key, value, partition=partition) for key, value, partition in addressed]
+    )
 
 
 def _encode_copies(

@@ -16,6 +16,7 @@ from fluvial.errors import CheckpointError
 from fluvial.plan.descriptions import describe_pipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
+from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, OperatorContext, StageOutput
 from fluvial.stream_apps.operators.registry import build_operator
@@ -83,7 +84,11 @@ class PartitionStage:
         partitioning: Partitioning | None = None,
         rebuilds: StageRebuilds | None = None,
         lookups: Lookups = NO_LOOKUPS,
+        partitions: Mapping[str, int] | None = None,
+        settings: WorkerSettings | None = None,
     ) -> None:
+        self._partitions = partitions or {}
+        self._settings = settings or WorkerSettings()
         self.plan = plan
         self.partition = partition
         self._decoder = decoder
@@ -315,6 +320,8 @@ class PartitionStage:
             upstream_partitions=self._upstream_partitions,
             deployment=self.rebuilds.deployment,
             lookups=self._lookups,
+            partitions=self._partitions,
+            settings=self._settings,
             head=head,
         )
         return build_operator(step, context)

@@ -52,4 +52,6 @@ class StageFactory:
             partitioning=Partitioning(key_field, self.partitions[topic]) if key_field else None,
             rebuilds=StageRebuilds(plan, partition, self.deployment, self.erased_for_rebuilds),
             lookups=self.lookups,
+            partitions=self.partitions,
+            settings=self.settings,
         )

@@ -333,6 +333,11 @@ class WorkerSettings(_Section):
         description="if alerts or rollups wait for the window of a silent key, it is closed this long after the key's next "
         "event would have closed it; 0: only by the pipeline's idle timeout",
     )
+    view_cache_dir: str = Field(
+        "", description="directory in which views cache their rows; empty: that for temporary files"
+    )
+    view_disk_mb: int = Field(50_000, ge=1, description="the most that the views of one worker store there")
+    view_memory_mb: int = Field(1024, ge=256, description="the most memory of the views of one worker")
 
 
 class SinkSettings(_Section):

@@ -18,7 +18,7 @@ workers may briefly run the same partition.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
@@ -32,9 +32,12 @@ from fluvial.engine.windows import Aggregated, StageBatch
 from fluvial.plan.fingerprints import Fingerprint
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
+from fluvial.plan.views.planned import PlannedView
+from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.validation import Rejection
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.publisher import ProducerRecord
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.operators.lookup.enrichment import Lookups
@@ -69,6 +72,22 @@ class TopicColumns:
     topic: str
     keys: Spans
     columns: Mapping[str, Column]
+    # Without these, the keys decide.
+    partitions: Sequence[int] | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class ViewChanges:
+    """What one refresh has changed in a view, and the version of these changes.
+
+    ``rows`` is an Arrow table with the view's columns, an id and a sign. An id has at most one removal, and then one addition.
+    """
+
+    view: PlannedView
+    rows: Any
+    generation: int
+    partition: int
+    offset: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,6 +104,11 @@ class StageOutput:
     deleted: list[tuple[PlannedPipeline, dict[str, Column]]] = field(default_factory=list)
     # Records that need no special encoding.
     plain: list[TopicColumns] = field(default_factory=list)
+    views: list[ViewChanges] = field(default_factory=list)
+    # Records for the stage's own partition.
+    marks: list[ProducerRecord] = field(default_factory=list)
+    # Reports of rows for which an expression fails. Their records are valid, so the ledger does not count them.
+    failures: list[DeadLetter] = field(default_factory=list)
 
 
 @dataclass(slots=True)
@@ -124,6 +148,8 @@ class OperatorContext:
         upstream_partitions: how many partitions write to the topic, if workers do; otherwise 0.
         deployment: the recorded rebuilds.
         lookups: the lookup tables that the worker has loaded.
+        partitions: the number of partitions of the topics that workers read.
+        settings: those of the worker.
         head: for a follower, the operator whose rows it reads.
     """
 
@@ -133,6 +159,8 @@ class OperatorContext:
     upstream_partitions: int
     deployment: DeploymentRecord
     lookups: "Lookups"
+    partitions: Mapping[str, int]
+    settings: WorkerSettings
     head: "Operator | None" = None
 
 

@@ -19,6 +19,7 @@ from fluvial.declare.joins import Join
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
 from fluvial.declare.topics import Names, Topic, field_names
+from fluvial.declare.views import SqlTable, View
 from fluvial.declare.windows import Window
 from fluvial.errors import PipelineError
 from fluvial.parsing.arguments import CheckedArguments, require_type
@@ -454,6 +455,8 @@ class Declaration(metaclass=CheckedArguments):
     alerts: tuple[AlertRule, ...] = ()
     schemas: tuple[Mapping[str, Any], ...] = field(default=(), kw_only=True, repr=False, hash=False)
     lookups: tuple[Lookup, ...] = field(default=(), kw_only=True, repr=False)
+    tables: tuple[SqlTable, ...] = field(default=(), kw_only=True, repr=False)
+    views: tuple[View, ...] = field(default=(), kw_only=True, repr=False)
 
     if TYPE_CHECKING:
 
@@ -465,6 +468,8 @@ class Declaration(metaclass=CheckedArguments):
             *,
             schemas: Mapping[str, Any] | Sequence[Mapping[str, Any]] = (),
             lookups: Lookup | Sequence[Lookup] = (),
+            tables: Sequence[SqlTable] = (),
+            views: Sequence[View] = (),
         ) -> None: ...
 
     def __post_init__(self) -> None:

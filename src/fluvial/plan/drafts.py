@@ -11,12 +11,14 @@ from fluvial.declare.joins import Join
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
+from fluvial.declare.views import SqlTable
 from fluvial.errors import PipelineError
 from fluvial.plan.checks import check_rekey
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.record_keys import IsDeployed
 from fluvial.plan.row_schemas import rekeyed_schema
 from fluvial.plan.steps import Step
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import KafkaSettings
 
 
@@ -47,6 +49,8 @@ class GraphDraft:
     lookups: dict[str, Lookup] = field(default_factory=dict)
     alerts: dict[str, AlertRule] = field(default_factory=dict)
     notices: list[str] = field(default_factory=list)
+    tables: dict[str, SqlTable] = field(default_factory=dict)
+    views: dict[str, PlannedView] = field(default_factory=dict)
 
     @property
     def pipelines(self) -> tuple[PlannedPipeline, ...]:
@@ -94,6 +98,7 @@ class Workload:
 
     pipelines: tuple[PlannedPipeline, ...]
     rules: tuple[AlertRule, ...]
+    views: tuple[PlannedView, ...] = ()
 
     @property
     def rekeys(self) -> tuple[PlannedRekey, ...]:

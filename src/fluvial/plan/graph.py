@@ -10,6 +10,7 @@ from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
+from fluvial.declare.views import SqlTable
 from fluvial.errors import SchemaError
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
@@ -17,6 +18,7 @@ from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics, select_pipelines
 from fluvial.plan.record_keys import IsDeployed
 from fluvial.plan.row_schemas import version_schema
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import KafkaSettings
 
 Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
@@ -46,6 +48,8 @@ class Catalog:
         event_topics: the topics to which producers publish, by name.
         alerts: the alert rules.
         lookups: by name.
+        tables: what views can read, by name.
+        views: the planned views.
         notices: what services should say when they start.
 
     Raises:
@@ -74,6 +78,8 @@ class Catalog:
         self.event_topics: Mapping[str, Topic] = graph.event_topics
         self.lookups: Mapping[str, Lookup] = graph.lookups
         self.alerts = tuple(graph.alerts.values())
+        self.tables: Mapping[str, SqlTable] = graph.tables
+        self.views = tuple(graph.views.values())
         self.notices = tuple(graph.notices)
         self._schemas = graph.schemas
 
@@ -83,11 +89,16 @@ class Catalog:
         Raises:
             PipelineError: a name is unknown.
         """
-        return select_pipelines(self.pipelines, names)
+        return select_pipelines(self.pipelines, names, [view.name for view in self.views])
+
+    def select_views(self, names: str) -> tuple[PlannedView, ...]:
+        """Return the views among the names that `select` takes."""
+        requested = {name.strip() for name in names.split(",")} - {""}
+        return tuple(view for view in self.views if view.name in requested or not requested)
 
     def plans(self, names: str = "") -> dict[str, TopicPlan]:
         """Return how a worker that runs these pipelines (see `select`) processes each topic."""
-        return plan_topics(self.select(names), self.alerts)
+        return plan_topics(self.select(names), self.alerts, self.select_views(names))
 
     def external_topics(self, names: str = "") -> tuple[Topic, ...]:
         """Return the event topics with a ``source`` that these pipelines (see `select`) read."""
@@ -103,7 +114,8 @@ class Catalog:
     @cached_property
     def event_schemas(self) -> Mapping[str, dict[str, Any]]:
         """The Avro schema of every topic that a worker reads, by topic."""
-        topics = dict.fromkeys([*self._windowed_topics, *self.event_topics])
+        of_views = [topic for view in self.views for topic in view.topics.values()]
+        topics = dict.fromkeys([*self._windowed_topics, *self.event_topics, *of_views])
         return {topic: self._schemas[topic] for topic in topics}
 
     @cached_property

@@ -16,7 +16,9 @@ from fluvial.plan.passes.join_streams import join_streams
 from fluvial.plan.passes.order_pipelines import order_pipelines
 from fluvial.plan.passes.place_copies import place_copies
 from fluvial.plan.passes.place_joins import place_joins
+from fluvial.plan.passes.place_views import place_views
 from fluvial.plan.passes.place_windows import place_windows
+from fluvial.plan.passes.plan_views import plan_views
 from fluvial.plan.passes.repartition import repartition
 from fluvial.plan.passes.resolve_source import resolve_source
 from fluvial.plan.passes.resolve_topics import resolve_topics
@@ -52,6 +54,7 @@ GRAPH_PASSES = (
     resolve_topics,
     plan_pipelines,
     collect_lookups,
+    plan_views,
     collect_alerts,
 )
 
@@ -60,4 +63,5 @@ STEP_PASSES = (
     place_copies,
     place_joins,
     place_windows,
+    place_views,
 )

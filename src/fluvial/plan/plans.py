@@ -1,6 +1,6 @@
 """What workers do with each topic, for some of the pipelines of a `fluvial.plan.graph.Catalog`."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Self
@@ -12,6 +12,7 @@ from fluvial.plan.drafts import Placement, Workload
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.planner import STEP_PASSES
 from fluvial.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, Step, WindowStep
+from fluvial.plan.views.planned import PlannedView
 
 
 @dataclass(frozen=True)
@@ -88,19 +89,23 @@ class TopicPlan:
         return tuple(step.rekey.topic for step in steps if isinstance(step, CopyStep))
 
 
-def select_pipelines(pipelines: Sequence[PlannedPipeline], names: str) -> tuple[PlannedPipeline, ...]:
-    """Return the named pipelines (comma separated; empty: all) and those that feed them.
+def select_pipelines(
+    pipelines: Sequence[PlannedPipeline], names: str, views: Collection[str] = ()
+) -> tuple[PlannedPipeline, ...]:
+    """Return the named pipelines (comma separated; empty: all) and those that feed them. ``views`` may be named too.
 
     Raises:
         PipelineError: a name is unknown; the hint lists the known ones.
     """
     by_name = {p.name: p for p in pipelines}
     requested = [name.strip() for name in names.split(",") if name.strip()] or list(by_name)
-    if unknown := [name for name in requested if name not in by_name]:
+    if unknown := [name for name in requested if name not in by_name and name not in views]:
         raise PipelineError(
-            f"unknown pipeline {unknown[0]!r}", hint=f"declared pipelines: {', '.join(sorted(by_name))}"
+            f"unknown pipeline {unknown[0]!r}", hint=f"declared pipelines: {', '.join(sorted([*by_name, *views]))}"
         )
-    selected = {pipeline.name for name in requested for pipeline in lineage(by_name[name], pipelines)}
+    selected = {
+        pipeline.name for name in requested if name in by_name for pipeline in lineage(by_name[name], pipelines)
+    }
     return tuple(p for p in pipelines if p.name in selected)
 
 
@@ -126,9 +131,11 @@ def event_topics_of(pipeline: PlannedPipeline, pipelines: Iterable[PlannedPipeli
     return (first.source if first.rekey is None else first.rekey.source,)
 
 
-def plan_topics(pipelines: Iterable[PlannedPipeline], alerts: Iterable[AlertRule] = ()) -> dict[str, TopicPlan]:
+def plan_topics(
+    pipelines: Iterable[PlannedPipeline], alerts: Iterable[AlertRule] = (), views: Iterable[PlannedView] = ()
+) -> dict[str, TopicPlan]:
     """Return the plan of every topic that the pipelines read, by topic; rules on other pipelines are ignored."""
-    workload = Workload(tuple(pipelines), tuple(alerts))
+    workload = Workload(tuple(pipelines), tuple(alerts), tuple(views))
     placements: dict[str, list[Placement]] = {pipeline.source: [] for pipeline in workload.pipelines}
     writers: dict[str, list[str]] = {}
     for place_steps in STEP_PASSES:

@@ -44,7 +44,7 @@ class StoredTable:
     """
 
     def __init__(self, table: SqlTable, fields: Sequence[str], workspace: Workspace, partition: int) -> None:
-        self._table = table
+        self.declared = table
         self._partition = partition
         types = _KEY_TYPES | {column.name: column.type for column in table.columns}
         self.schema = workspace.schema_of(fields, types)
@@ -55,11 +55,11 @@ class StoredTable:
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
         """Store the next records, and return the changes. Their net effect does not depend on how the log is cut."""
         records = with_sign(with_columns(records, {ID: offsets << _PARTITION_BITS | self._partition}), ADDED)
-        changes = self._replace_versions(records) if self._table.primary_key else self._drop_repetitions(records)
+        changes = self._replace_versions(records) if self.declared.primary_key else self._drop_repetitions(records)
         return changes.drop_columns([SCOPE, POSITION])
 
     def _drop_repetitions(self, events: pa.Table) -> pa.Table:
-        table = self._table
+        table = self.declared
         ids = numbers_of(events, ID)
         identities, has_identity = self._choose_identities(events)
         names = [name for name in table.identity_columns if name != table.time]
@@ -82,8 +82,8 @@ class StoredTable:
 
     def _choose_identities(self, events: pa.Table) -> tuple[pa.Table, Mask]:
         """Return events in which only the deciding one of alternative columns has a value, and which have an identity."""
-        has_identity = np.full(len(events), bool(self._table.identity))
-        for part in self._table.identity:
+        has_identity = np.full(len(events), bool(self.declared.identity))
+        for part in self.declared.identity:
             is_decided = np.zeros(len(events), np.bool_)
             for name in (part,) if isinstance(part, str) else part:
                 if is_decided.any():
@@ -93,7 +93,7 @@ class StoredTable:
         return events, has_identity
 
     def _replace_versions(self, records: pa.Table) -> pa.Table:
-        table = self._table
+        table = self.declared
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 + self._partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})

@@ -5,6 +5,7 @@ import tempfile
 import threading
 import weakref
 from collections.abc import Mapping, Sequence
+from functools import cache
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -132,6 +133,12 @@ class Workspace:
             slot = slots[number, schema] = _Slot(f"__rows{len(slots)}", schema)
             self._threads.cursor.register(slot.name, slot)
         return slot
+
+
+@cache
+def open_workspace(cache_dir: str, memory_mb: int, disk_mb: int) -> Workspace:
+    """Return the workspace of this process, for the settings of its workers."""
+    return Workspace(Path(cache_dir) if cache_dir else None, memory_mb << 20, disk_mb << 20)
 
 
 def select_list(expressions: Mapping[str, str], types: Mapping[str, str]) -> str:

@@ -3,7 +3,7 @@
 import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from fluvial.declare.views import SqlColumn, SqlTable, View
@@ -48,6 +48,7 @@ class PlannedView:
         outputs: for each of ``columns``, that of the last node.
         types: the SQL type of each column of the nodes.
         labels: what people would call each; see `describe_column`.
+        event_times: the time field of the topic of each table.
     """
 
     declared: View
@@ -61,6 +62,7 @@ class PlannedView:
     outputs: tuple[str, ...]
     types: Mapping[str, str]
     labels: Mapping[str, str]
+    event_times: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def name(self) -> str:

@@ -1,0 +1,243 @@
+"""The operator of a view: collects the changes of one partition, and refreshes the view at offsets that the log decides.
+
+If a clock decided, a worker could publish a row that its successor never computes, and so never deletes. Instead, a worker with
+dirty rows writes a *mark* into its partition, and whoever reads that mark refreshes there. In a backlog, the size of the records
+since the last refresh decides. So all workers publish the same changes with the same versions.
+"""
+
+import json
+from collections import Counter
+from collections.abc import Mapping
+from typing import Self
+
+import numpy as np
+
+from fluvial.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import EARLIEST_MS, I64, Column
+from fluvial.engine.flush import Flush, FlushReason
+from fluvial.engine.layout import EVENT, FILTERED
+from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
+from fluvial.engine.windows import StageBatch
+from fluvial.plan.fingerprints import Fingerprint
+from fluvial.plan.views.nodes import SHUFFLE, Exchange
+from fluvial.plan.views.planned import ViewStep
+from fluvial.stream_apps.operators.protocol import (
+    Arrays,
+    Flow,
+    Operator,
+    OperatorContext,
+    StageOutput,
+    TopicColumns,
+    ViewChanges,
+)
+from fluvial.stream_apps.operators.views.changes import Failure
+from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
+from fluvial.stream_apps.operators.views.decoding import events_to_arrow
+from fluvial.stream_apps.operators.views.segments import serialize_rows
+from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
+from fluvial.stream_apps.operators.views.tables import StoredTable
+from fluvial.stream_apps.operators.views.workspace import ViewResourceError, open_workspace
+from fluvial.transport.dead_letters import DeadLetter, name_pipelines
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
+
+# No event has this record key. A compacted topic rejects records without one.
+MARK_KEY = b"\0fluvial-views"
+# Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
+REFRESH_BYTES = 8 << 20
+RECORD_OVERHEAD_BYTES = 32
+# While records keep arriving, a partition waits a second for every so many rows that its last refresh has read.
+READ_ROWS_PER_SECOND = 50_000
+EXPRESSION_ERROR = "ExpressionError"
+_OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
+
+
+class ViewOperator(Operator):
+    """Runs the nodes of a view on one partition of a table, or of the view's own topic."""
+
+    @classmethod
+    def from_step(cls, step: ViewStep, context: OperatorContext) -> Self:
+        return cls(step, context)
+
+    def __init__(self, step: ViewStep, context: OperatorContext) -> None:
+        view = step.view
+        settings = context.settings
+        workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
+        self.name = step.name
+        self.fingerprint = Fingerprint(view.digest)
+        self.view = view
+        self.dataflow = Dataflow(view, step.place, context.partition, workspace)
+        self._context = context
+        self._table = None
+        if step.place != SHUFFLE:
+            self._table = StoredTable(view.tables[step.place], view.fields_of(step.place), workspace, context.partition)
+        self._receiver = Receiver()
+        self._mark_header = f"fluvial-refresh.{view.name}"
+        self._unrefreshed_bytes = 0
+        self._counts = Counter[str]()
+        # Not in checkpoints: these only decide when marks are written.
+        self._awaits_mark = False
+        self._is_rested = False
+        self._marked_at = -np.inf
+
+    def process(self, flow: Flow) -> None:
+        """Collect the changes in a batch, and refresh at its marks.
+
+        Raises:
+            ViewResourceError: memory or disk do not suffice.
+        """
+        try:
+            self._process(flow)
+        except ViewResourceError as error:
+            place = f"{self._context.plan.topic}[{self._context.partition}]"
+            raise ViewResourceError(
+                f"cannot compute view {self.name} in {place}: {error.message}", hint=error.hint
+            ) from None
+        if self._is_rested and not flow.is_backlog:
+            self._request_refresh(flow.output)
+
+    def _process(self, flow: Flow) -> None:
+        batch = flow.batch
+        record_rows = np.searchsorted(flow.records.offset, batch.offset)
+        generations = null_value_longs(flow.records, self._mark_header)
+        marks = np.flatnonzero((generations.valid & (generations.values == self._context.generation))[record_rows])
+        sizes = np.append(
+            0, np.cumsum((flow.records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * (batch.kind == EVENT))
+        )
+        begin = 0
+        while begin < len(batch):
+            full_at = int(sizes.searchsorted(sizes[begin] + REFRESH_BYTES - self._unrefreshed_bytes)) - 1
+            marked_at = int(marks[marks >= begin].min(initial=len(batch)))
+            last = min(full_at, marked_at)
+            end = min(last + 1, len(batch))
+            self._collect(batch, begin, end)
+            self._unrefreshed_bytes += int(sizes[end] - sizes[begin])
+            if last < len(batch):
+                self._refresh(flow, int(record_rows[last]), is_backlog=last != marked_at)
+            begin = end
+        if len(marks):
+            self._awaits_mark = False
+
+    def _collect(self, batch: StageBatch, begin: int, end: int) -> None:
+        rows = begin + np.flatnonzero(batch.kind[begin:end] == EVENT)
+        ticks = end - begin - len(rows) - int((batch.kind[begin:end] == FILTERED).sum())
+        if self._table is None:
+            rows = rows[batch.events.longs("generation").values[rows] == self._context.generation]
+        duplicates = self._collect_events(batch, rows) if len(rows) else 0
+        self._counts.update(
+            ticks=ticks,
+            aggregated=len(rows) - duplicates,
+            duplicates=duplicates,
+            filtered=end - begin - ticks - len(rows),
+        )
+
+    def _collect_events(self, batch: StageBatch, rows: I64) -> int:
+        """Pass the changes of some records to the dataflow; return how many records were repetitions."""
+        if self._table is None:
+            streams, repeated = self._receiver.receive(batch.events, rows)
+            for exchange, stream in streams:
+                self.dataflow.receive(exchange, stream)
+            return repeated
+        table = self._table.declared
+        changes = self._table.apply(events_to_arrow(table, batch.events, rows, self._table.schema), batch.offset[rows])
+        if len(changes):
+            self.dataflow.receive(TABLE, serialize_rows(changes))
+        return 0 if table.primary_key else len(rows) - len(changes)
+
+    def _refresh(self, flow: Flow, record_row: int, *, is_backlog: bool) -> None:
+        context = self._context
+        offset = int(flow.records.offset[record_row])
+        time_ms = int(flow.records.timestamp[record_row])
+        self._unrefreshed_bytes = 0
+        refreshed = self.dataflow.refresh(is_backlog=is_backlog)
+        if refreshed.result is not None:
+            flow.output.views.append(
+                ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset)
+            )
+        for number, changes in refreshed.exchanged.items():
+            exchange = self.view.nodes[number]
+            assert isinstance(exchange, Exchange)
+            pieces = list(cut_pieces(exchange, changes, context.partitions[self.view.shuffle_topic]))
+            flow.output.plain.append(
+                self._as_records(pieces, {"node": number, "sender_offset": offset, "event_time": time_ms})
+            )
+        flow.output.failures.extend(self._as_dead_letter(failure, offset, time_ms) for failure in refreshed.failures)
+
+    def _as_records(self, pieces: list[Piece], origin: Mapping[str, int]) -> TopicColumns:
+        constants = {**origin, "generation": self._context.generation, "sender": self._context.partition}
+        columns: dict[str, Column] = {name: longs(np.full(len(pieces), value)) for name, value in constants.items()}
+        columns["sequence"] = longs(np.arange(len(pieces)))
+        columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
+        columns["is_last"] = longs(np.array([piece.is_last for piece in pieces], np.int64))
+        return TopicColumns(
+            self.view.shuffle_topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces]
+        )
+
+    def _as_dead_letter(self, failure: Failure, offset: int, time_ms: int) -> DeadLetter:
+        plan = self._context.plan
+        values = json.dumps(
+            {self.view.describe_column(column): text for column, text in failure.values.items()}, ensure_ascii=False
+        )
+        offset = offset if failure.offset is None else failure.offset
+        message = name_pipelines(f"{self.view.describe_column(failure.message[:1000])}, for {values}", [self.name])
+        place = f"{plan.topic}[{self._context.partition}]@{offset}"
+        fields = {
+            "payload": values.encode(),
+            "topic": plan.topic,
+            "partition": self._context.partition,
+            "offset": offset,
+            "key": None,
+            "headers": [],
+            "timestamp": time_ms,
+            "stage": "aggregate",
+            "error_type": EXPRESSION_ERROR,
+            "error_message": f"cannot compute {place}: {message}; kept in {plan.dead_letter_topic}",
+            "payload_left_out": 0,
+        }
+        return DeadLetter(None, fields)
+
+    def flush(self, request: Flush, output: StageOutput) -> None:
+        """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
+        if request.reason is FlushReason.END_OF_REPAIR:
+            return
+        if request.reason is FlushReason.TIMER:
+            rows_read = sum(recomputer.rows_read for recomputer in self.dataflow.recomputers.values())
+            if self.dataflow.inbox and request.now < self._marked_at + rows_read / READ_ROWS_PER_SECOND:
+                return
+            self._marked_at = request.now
+            self._is_rested = True
+        self._request_refresh(output)
+
+    def _request_refresh(self, output: StageOutput) -> None:
+        if self._awaits_mark or not self.dataflow.is_dirty:
+            return
+        self._awaits_mark = True
+        self._is_rested = False
+        # To pipelines, it is a tick for the earliest possible time, which changes no window.
+        headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (self._mark_header, b"%d" % self._context.generation))
+        if self._context.plan.upstream is None:
+            output.marks.append(ProducerRecord(MARK_KEY, None, headers, self._context.partition))
+        else:
+            output.marks.append(
+                ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), self._context.partition)
+            )
+
+    def ledger(self) -> dict[str, int]:
+        """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows."""
+        counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
+        return counts | ({"holds_rows": 1} if self.dataflow.is_dirty else {})
+
+    def state(self, buffer: SnapshotBuffer) -> State:
+        """Return the state. Its segments never change, so they are not copied."""
+        return {
+            "counts": np.array([self._unrefreshed_bytes, *(self._counts[outcome] for outcome in _OUTCOMES)], np.int64),
+            **with_prefix("nodes", self.dataflow.state()),
+            **with_prefix("input", (self._receiver if self._table is None else self._table.store).state()),
+        }
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self._unrefreshed_bytes, *counts = arrays["counts"].tolist()
+        self._counts = Counter(dict(zip(_OUTCOMES, counts, strict=True)))
+        self.dataflow.restore(part_of("nodes", arrays))
+        (self._receiver if self._table is None else self._table.store).restore(part_of("input", arrays))
