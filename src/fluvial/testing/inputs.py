@@ -40,7 +40,10 @@ class ExternalRecord:
 
 @dataclass(frozen=True, slots=True)
 class InvalidEvent:
-    """An event that the worker rejected, or a record of an external topic that cannot be copied, and why."""
+    """An event that the worker rejected, or a record of an external topic that cannot be copied, and why.
+
+    If an expression of a view fails, ``event`` has the values of the row or group as texts.
+    """
 
     event: Any
     error_type: str

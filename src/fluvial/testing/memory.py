@@ -1,5 +1,6 @@
 """A worker in memory: events in, the rows of the tables out, by the code that runs in production."""
 
+import json
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -43,6 +44,7 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import Event, InvalidEvent, TopicInput, list_events, list_items
+from fluvial.testing.view_tables import ViewTable
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.transport.partitioner import NO_KEY, partition_for
@@ -62,7 +64,7 @@ class Deployment:
         """``pipelines`` are those that run, by default all of the catalog."""
         self.catalog = catalog
         self.pipelines = tuple(catalog.pipelines if pipelines is None else pipelines)
-        self.plans = plan_topics(self.pipelines, catalog.alerts)
+        self.plans = plan_topics(self.pipelines, catalog.alerts, catalog.views)
         self.schemas = {t.name: dict(t.schema) for t in catalog.topics}
         self.ids = {name: number for number, name in enumerate(self.schemas, 1)}
         self._registered = StaticSchemas({self.ids[name]: schema for name, schema in self.schemas.items()})
@@ -92,6 +94,8 @@ class Deployment:
         sources = [name for name, plan in self.plans.items() if plan.upstream is None]
         if topic is None and len(sources) == 1:
             return sources[0]
+        if table := self.catalog.tables.get(topic or ""):
+            return table.topic
         if topic not in sources:
             what = f"no pipeline reads {topic}" if topic else "the pipelines read several topics"
             sources += dict.fromkeys(copy.source.topic for copy in self.catalog.external_topics() if copy.source)
@@ -101,7 +105,7 @@ class Deployment:
     def read_inputs(self, inputs: Mapping[Any, TopicInput]) -> tuple[dict[str, list[Event]], list[InvalidEvent]]:
         """Return the events of each topic, and the external records that cannot be copied.
 
-        ``inputs`` are by the name of an event topic or of its external source; None stands for the only event topic.
+        ``inputs`` are by the name of a table, an event topic or its external source; None stands for the only event topic.
 
         Raises:
             PipelineError, SchemaError: see `run`.
@@ -138,7 +142,7 @@ class Result:
     """What a run made. ``tables`` has the rows of each table by its name, as Cassandra would hold them.
 
     A row has all columns but the bucket; times are in UTC. Rows are in the order of their keys and windows, and those of
-    windows that are still open have ``final=False``.
+    windows that are still open have ``final=False``. The rows of a view have the columns of its ``SELECT``.
 
     ``alerts`` has the rows of the table of alerts, in the order of ``rule``, ``key`` and ``window_start``. Their ``state`` is
     "firing" or "resolved"; those that a repair has withdrawn are left out.
@@ -178,7 +182,7 @@ def run(
         declared: a pipeline whose event's Avro file is in ``schema_dir``, or a declaration, which names its own directory.
         events: the events by field, in the order in which the topic has them; times are datetimes, texts like
             ``2026-03-01T12:00:00Z`` or epoch milliseconds. Or a table of PyArrow, pandas, polars or DuckDB. With several
-            topics, a dict of such events by topic. Under the name of an `External` topic, its raw records: each is an
+            topics, a dict of such events by topic or table. Under the name of an `External` topic, its raw records: each is an
             `ExternalRecord`, or only its value.
         until: how far the time of all keys advances after the last event, which closes windows. Only final rows reach the
             pipelines that read another pipeline.
@@ -278,6 +282,7 @@ class MemoryWorker:
         # The given events with their numbers, by topic, partition and offset.
         self._events: dict[tuple[str, int, int], tuple[int, Event]] = {}
         self._tables: dict[str, dict[tuple[Any, ...], dict[str, Any]]] = {p.name: {} for p in deployment.pipelines}
+        self._views = {view.name: ViewTable(view) for view in deployment.catalog.views}
         # By rule, key and the start of the window.
         self._alerts: dict[tuple[str, str, datetime], dict[str, Any]] = {}
         self._late: list[tuple[int, LateEvent]] = []
@@ -287,6 +292,8 @@ class MemoryWorker:
         """Append events to a topic, with its record key."""
         field = self._deployment.catalog.event_topics[topic].key
         values = [value for _, value in encoded(self._deployment, topic, events)]
+        if topic not in self._deployment.plans:  # a table that no view reads
+            return
         keys = [None if field is None or event.get(field) is None else _key_bytes(event[field]) for event in events]
         partitions = partition_for(spans_from_strings(keys), PARTITIONS).tolist()
         for event, key, value, partition in zip(events, keys, values, partitions, strict=True):
@@ -309,7 +316,7 @@ class MemoryWorker:
             while unread := [place for place, log in self._logs.items() if len(log) > self._stages[place].next_offset]:
                 for place in unread:
                     self._process(place)
-            if not self._repair() and not self._correct_alerts():
+            if not self._repair() and not self._correct_alerts() and not self._mark_views():
                 break
         for stage in self._stages.values():
             self._write_rows(stage.flush(Flush(FlushReason.END_OF_RUN)))
@@ -318,7 +325,8 @@ class MemoryWorker:
             {
                 p.name: sorted(self._tables[p.name].values(), key=itemgetter(*p.key, "window_start"))
                 for p in self._deployment.pipelines
-            },
+            }
+            | {name: table.list_rows() for name, table in self._views.items()},
             [late for _, late in sorted(self._late, key=itemgetter(0))],
             [invalid for _, invalid in sorted(self._invalid, key=itemgetter(0))],
             [alert for _, alert in sorted(self._alerts.items()) if alert["state"] != WITHDRAWN],
@@ -334,6 +342,7 @@ class MemoryWorker:
             max_ahead_ms=0,
             upstream_partitions=PARTITIONS * len(plan.upstream_topics),
             lookups=self._lookups,
+            partitions=dict.fromkeys(self._deployment.plans, PARTITIONS),
         )
 
     def _process(self, place: tuple[str, int]) -> None:
@@ -352,7 +361,29 @@ class MemoryWorker:
             self._invalid.append(
                 (number, InvalidEvent(event, letter.fields["error_type"], letter.fields["error_message"]))
             )
-        copies = StageOutput(rekeyed=output.rekeyed)
+        for letter in output.failures:
+            values = json.loads(letter.fields["payload"])
+            self._invalid.append(
+                (len(self._events), InvalidEvent(values, letter.fields["error_type"], letter.fields["error_message"]))
+            )
+        self._append_output(stage, output)
+
+    def _mark_views(self) -> bool:
+        """Write a mark into each partition in which a view has dirty rows; return whether there was any."""
+        has_marked = False
+        for stage in self._stages.values():
+            output = StageOutput()
+            for branch in stage.branches:
+                if branch.step.owner in self._views:
+                    branch.head.flush(Flush(FlushReason.END_OF_RUN), output)
+            self._append_output(stage, output)
+            has_marked |= bool(output.marks)
+        return has_marked
+
+    def _append_output(self, stage: PartitionStage, output: StageOutput) -> None:
+        """Publish the part of an output that workers read."""
+        plain = [records for records in output.plain if records.topic in self._deployment.plans]
+        copies = StageOutput(rekeyed=output.rekeyed, plain=plain, marks=output.marks)
         counts = dict.fromkeys(self._deployment.plans, PARTITIONS)
         self._append_copies(encode_output(copies, stage.plan, self._deployment.writers, counts))
 
@@ -452,6 +483,8 @@ class MemoryWorker:
                     table[key] = row
         for pipeline, columns in output.deleted:
             self._delete_rows(Correction(pipeline, {}, columns))
+        for changes in output.views:
+            self._views[changes.view.name].apply(changes)
 
     def _delete_rows(self, correction: Correction) -> None:
         pipeline = correction.pipeline

@@ -22,7 +22,7 @@ LAYERS = (
     {"sql"},
     {"alerts", "dead_letters", "correct.replay"},
     {"lookups", "provision", "verify.stores"},
-    {"verify.oracle", "producers", "sinks", "stream_apps"},
+    {"verify.oracle", "verify.view_reference", "producers", "sinks", "stream_apps"},
     {"engine", "log"},
     {"archive", "plan"},
     {"declare"},

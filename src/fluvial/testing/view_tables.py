@@ -1,0 +1,39 @@
+"""The table of a view in memory."""
+
+import math
+from typing import Any
+
+from fluvial.plan.views.nodes import ID, SIGN
+from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.operators.protocol import ViewChanges
+
+
+class ViewTable:
+    """Applies the changes of a view in the order in which they are computed."""
+
+    def __init__(self, view: PlannedView) -> None:
+        self._order = [*view.key, *filter(None, [view.time]), *(column.name for column in view.columns)]
+        self._rows: dict[int, dict[str, Any]] = {}
+
+    def apply(self, changes: ViewChanges) -> None:
+        """Add and remove rows."""
+        for row in changes.rows.to_pylist():
+            row_id = row.pop(ID)
+            if row.pop(SIGN) > 0:
+                self._rows[row_id] = row
+            else:
+                del self._rows[row_id]
+
+    def list_rows(self) -> list[dict[str, Any]]:
+        """Return the rows in the order of key, time and the other columns."""
+        return sorted(self._rows.values(), key=lambda row: [_sort_key(row[name]) for name in self._order])
+
+
+def _sort_key(value: Any) -> tuple[bool, bool, Any]:
+    """Order values of one type as SQL does: NaN after all numbers, and null last."""
+    if isinstance(value, dict):
+        value = list(value.values())
+    if isinstance(value, list | tuple):
+        value = [_sort_key(item) for item in value]
+    is_nan = isinstance(value, float) and math.isnan(value)
+    return value is None, is_nan, None if is_nan else value

@@ -1,0 +1,153 @@
+"""What a view must contain: DuckDB runs its own text over the records of its tables. Neither plan nor operator take part."""
+
+import math
+from bisect import bisect
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import count, takewhile
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.declare.views import SqlTable, View
+from fluvial.plan.views.database import quote_name
+
+Row = Sequence[Any]
+
+# Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
+RELATIVE_TOLERANCE = 1e-9
+ABSOLUTE_TOLERANCE = 1e-12
+# An optional column of records: whether one is a tombstone for its primary key.
+IS_TOMBSTONE = "__is_tombstone"
+_ARRIVAL = "__arrival"
+
+
+class ViewReference:
+    """Defines tables and views as temporary objects of a connection to a database of `open_database`.
+
+    ``views`` come after those that they read: ``(*planned.upstream, planned.declared)``.
+    """
+
+    def __init__(self, connection: Any, tables: Iterable[SqlTable], views: Iterable[View] = ()) -> None:
+        self._connection = connection
+        self._batch_numbers = count()
+        for table in tables:
+            columns = ", ".join(f"{quote_name(column.name)} {column.type}" for column in table.columns)
+            self._execute(
+                f"CREATE TEMP TABLE {_log_of(table.name)} ({columns}, {_ARRIVAL} BIGINT, {IS_TOMBSTONE} BOOLEAN)"
+            )
+            self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {_select_current_rows(table)}")
+        for view in views:
+            self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
+
+    def add_records(self, table_name: str, records: pa.Table) -> None:
+        """Append records, those of each partition in the order of the log. Columns that they lack are null."""
+        arrivals = pa.array((next(self._batch_numbers) << 32) + np.arange(len(records)))
+        self._connection.register("__records", records.append_column(_ARRIVAL, arrivals))
+        self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records")
+        self._connection.unregister("__records")
+
+    def compute(self, view_name: str, text_columns: Iterable[str] = ()) -> pa.Table:
+        """Return the rows of a view, with some columns as text. Raises DuckDB's error if an expression fails for any row."""
+        texts = ", ".join(f"{column}::VARCHAR AS {column}" for column in map(quote_name, text_columns))
+        columns = f"* REPLACE ({texts})" if texts else "*"
+        return self._connection.sql(f"SELECT {columns} FROM {quote_name(view_name)}").to_arrow_table()  # noqa: S608 -- quoted
+
+    def _execute(self, statement: str) -> None:
+        self._connection.execute(statement).fetchall()
+
+
+def _log_of(table_name: str) -> str:
+    return quote_name(f"__log_{table_name}")
+
+
+def _select_current_rows(table: SqlTable) -> str:
+    """Return the query for the newest version of each primary key, or the first event of each identity."""
+    records = f"SELECT * EXCLUDE ({_ARRIVAL}, {IS_TOMBSTONE}) FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
+    if table.primary_key:
+        key = ", ".join(map(quote_name, table.primary_key))
+        order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, _ARRIVAL))
+        exists = " AND ".join(f"{quote_name(name)} IS NOT true" for name in (IS_TOMBSTONE, table.deleted) if name)
+        return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
+    if not table.identity:
+        return records
+    parts = [quote_name(part) if isinstance(part, str) else _first_value(part) for part in table.identity]
+    is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {_ARRIVAL}) = 1"
+    return f"{records} QUALIFY {' OR '.join([is_first, *(f'{part} IS NULL' for part in parts)])}"
+
+
+def _first_value(columns: Sequence[str]) -> str:
+    """Return the expression for the first value that is not null. Equal values of different columns differ."""
+    return f"coalesce({', '.join(f'{number} || chr(32) || {quote_name(name)}::VARCHAR' for number, name in enumerate(columns))})"
+
+
+@dataclass(frozen=True, slots=True)
+class RowDifference:
+    """The rows that a table lacks, and those that it should not have. True if there are any."""
+
+    missing: list[Row]
+    unexpected: list[Row]
+
+    def __bool__(self) -> bool:
+        return bool(self.missing or self.unexpected)
+
+    def __str__(self) -> str:
+        kinds = {"missing": self.missing, "unexpected": self.unexpected}
+        return "; ".join(f"{len(rows)} {kind}, such as {rows[0]}" for kind, rows in kinds.items() if rows)
+
+
+def list_rows(rows: pa.Table) -> list[Row]:
+    """Return each row as a tuple."""
+    return list(zip(*(column.to_pylist() for column in rows.columns), strict=True))
+
+
+def compare_rows(expected: Iterable[Row], actual: Iterable[Row]) -> RowDifference:
+    """Compare two multisets of rows. NaN equals NaN, and doubles agree within the tolerances, also in lists and structs."""
+    # By the other values of a row, and then by its doubles: how much more often it is expected than present.
+    surpluses: defaultdict[Any, Counter[tuple[float, ...]]] = defaultdict(Counter)
+    originals = {}
+    for sign, rows in ((1, expected), (-1, actual)):
+        for row in rows:
+            collected: list[float] = []
+            exact_values = _extract_doubles(row, collected)
+            surpluses[exact_values][tuple(collected)] += sign
+            originals[exact_values, tuple(collected)] = row
+    difference = RowDifference([], [])
+    for exact_values, surplus in surpluses.items():
+        unmatched = sorted((-surplus).elements())
+        for doubles in sorted(surplus.elements(), reverse=True):
+            if not _remove_close(unmatched, doubles):
+                difference.missing.append(originals[exact_values, doubles])
+        difference.unexpected.extend(originals[exact_values, doubles] for doubles in unmatched)
+    return difference
+
+
+def _extract_doubles(value: Any, doubles: list[float]) -> Any:
+    """Move the finite doubles of a value to ``doubles``, and return the rest in a hashable form."""
+    if isinstance(value, dict):
+        value = list(value.items())
+    if isinstance(value, list | tuple):
+        return tuple(_extract_doubles(item, doubles) for item in value)
+    if not isinstance(value, float):
+        return value
+    if not math.isfinite(value):
+        return float, str(value)
+    doubles.append(value)
+    return float
+
+
+def _remove_close(ascending: list[tuple[float, ...]], doubles: tuple[float, ...]) -> bool:
+    """Remove one item that agrees with ``doubles``; return whether there was one."""
+    place = bisect(ascending, doubles)
+    for indexes in (range(place, len(ascending)), reversed(range(place))):
+        for index in takewhile(lambda index: _is_close(ascending[index][0], doubles[0]), indexes):
+            if all(map(_is_close, ascending[index], doubles)):
+                del ascending[index]
+                return True
+    return False
+
+
+def _is_close(first: float, second: float) -> bool:
+    return math.isclose(first, second, rel_tol=RELATIVE_TOLERANCE, abs_tol=ABSOLUTE_TOLERANCE)
