@@ -1,5 +1,6 @@
 """Load the declarations that the settings name."""
 
+import codecs
 import importlib
 import importlib.util
 import logging
@@ -12,6 +13,7 @@ from types import ModuleType
 
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.topics import REPARTITION_SUFFIX
+from fluvial.declare.views import Location
 from fluvial.errors import FluvialError, PipelineError, SettingsError
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
@@ -22,14 +24,14 @@ from fluvial.stream_apps.shipped import DECLARATION
 
 log = logging.getLogger(__name__)
 
-_HINT = "worker.declarations lists Python files or importable modules, each with a DECLARATION"
+_HINT = "worker.declarations lists SQL files, and Python files or importable modules with a DECLARATION"
 
 
 def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
     """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
-    Each of these defines a `Declaration` named ``DECLARATION``. The registry is only contacted in the case that
-    `fluvial.plan.record_keys` describes.
+    Each of these is a SQL file, or defines a `Declaration` named ``DECLARATION``. The registry is only contacted in the
+    case that `fluvial.plan.record_keys` describes.
 
     Raises:
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
@@ -52,7 +54,7 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
         _ask_registry(settings),
         late="declared" if settings.worker.repair else "drop",
     )
-    if not catalog.pipelines:
+    if not catalog.pipelines and not catalog.views and not catalog.event_topics:
         raise SettingsError("worker.shipped is false, and no other pipeline is declared", hint=_HINT)
     for notice in catalog.notices:
         log.warning("%s", notice)
@@ -94,6 +96,7 @@ def _is_same(one: Declaration, other: Declaration) -> bool:
     return (
         [p.table for p in one.pipelines] == [p.table for p in other.pipelines]
         and (one.alerts, one.lookups, one.schemas) == (other.alerts, other.lookups, other.schemas)
+        and (one.tables, one.views) == (other.tables, other.views)
         and digest_of(one.pipelines) == digest_of(other.pipelines)
     )
 
@@ -131,6 +134,8 @@ def _ask_registry(settings: Settings) -> IsDeployed:
 
 
 def _load_declaration(name: str) -> Declaration:
+    if name.lower().endswith(".sql") and (Path(name).exists() or not _is_module(name)):
+        return Declaration.from_sql(_read_sql_file(name), name)
     try:
         module = _import_file(name) if name.endswith(".py") or "/" in name else importlib.import_module(name)
     except ModuleNotFoundError as e:
@@ -148,6 +153,26 @@ def _load_declaration(name: str) -> Declaration:
             hint="set it to the directory of the Avro and CQL files, e.g. schema_dir=Path(__file__).parent",
         )
     return declaration
+
+
+def _is_module(name: str) -> bool:
+    try:
+        return importlib.util.find_spec(name) is not None
+    except (ImportError, ValueError):
+        return False
+
+
+def _read_sql_file(name: str) -> str:
+    try:
+        content = Path(name).read_bytes()
+    except OSError as error:
+        raise SettingsError(f"cannot read declarations file {name}: {error.strerror}", hint=_HINT) from None
+    encoding = "utf-16" if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)) else "utf-8"
+    try:
+        return content.decode(encoding)
+    except UnicodeDecodeError as error:
+        location = Location(name).after(content[: error.start].decode(encoding))
+        location.refuse(f"this character is not {encoding.upper()}", "save the file as UTF-8")
 
 
 def _import_file(name: str) -> ModuleType:

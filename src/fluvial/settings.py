@@ -296,7 +296,7 @@ class WorkerSettings(_Section):
     pipelines: str = Field(
         "", description="names of the pipelines to run, comma separated; empty: all declared pipelines"
     )
-    declarations: str = Field("", description="files or modules with more pipeline declarations, comma separated")
+    declarations: str = Field("", description="SQL files, Python files or modules with declarations, comma separated")
     shipped: bool = Field(True, description="declare the shipped pipelines; false: only those of worker.declarations")
     generation: int = Field(
         0,

@@ -8,7 +8,7 @@ from typing import Any, Literal, NoReturn, get_args
 from fluvial.errors import PipelineError
 from fluvial.parsing.arguments import CheckedArguments
 
-Format = Literal["json", "avro", "protobuf"]
+Format = Literal["json", "avro", "protobuf", "debezium"]
 TimeUnit = Literal["auto", "s", "ms", "us", "ns"]
 Start = Literal["earliest", "latest"]
 

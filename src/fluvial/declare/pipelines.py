@@ -448,6 +448,8 @@ class Declaration(metaclass=CheckedArguments):
         alerts: its alert rules, which can refer to any pipeline of the deployment.
         schemas: Avro schemas of events as dicts, instead of files.
         lookups: lookups that no pipeline joins, such as those for SQL. The others are included automatically.
+        tables: tables that are declared in SQL; see `from_sql`.
+        views: materialized views, likewise.
     """
 
     pipelines: tuple[Pipeline, ...] = ()
@@ -488,6 +490,26 @@ class Declaration(metaclass=CheckedArguments):
                 hint="put all pipelines into one tuple: Declaration((FIRST, SECOND), schema_dir=Path(__file__).parent)",
             )
         object.__setattr__(self, "schema_dir", Path(self.schema_dir))
+        object.__setattr__(self, "tables", _tuple_of(self.tables, SqlTable, "Declaration: tables"))
+        object.__setattr__(self, "views", _tuple_of(self.views, View, "Declaration: views"))
+
+    @classmethod
+    def from_sql(cls, text: str, file: str = "<sql>") -> "Declaration":
+        """Return the tables and materialized views that a SQL text declares. Errors call the text ``file``.
+
+        Views may read the tables of other declarations, so their queries are checked when all are planned together.
+
+        Raises:
+            PipelineError: a statement is invalid. The message has its line and column.
+        """
+        from fluvial.declare.sql.statements import read_statements  # loads DuckDB, which pipelines do without
+
+        if not isinstance(text, str) or (text.endswith(".sql") and len(text.split()) == 1):
+            raise PipelineError(
+                f"Declaration.from_sql needs statements, not {text!r:.80}", hint='use Path("views.sql").read_text()'
+            )
+        tables, views = read_statements(text, file)
+        return cls(tables=tables, views=views)
 
 
 def topic_of(origin: Topic | Pipeline | Join) -> str:

@@ -1,8 +1,10 @@
 """Declarations in SQL: tables that producers write, and materialized views over them."""
 
 from dataclasses import dataclass, field
+from typing import NoReturn
 
 from fluvial.declare.external import External
+from fluvial.errors import PipelineError
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,6 +18,26 @@ class Location:
     def __str__(self) -> str:
         return f"{self.file}:{self.line}:{self.column}"
 
+    def after(self, text: str) -> "Location":
+        """Return where a text ends that begins here."""
+        if "\n" not in text:
+            return Location(self.file, self.line, self.column + len(text))
+        return Location(self.file, self.line + text.count("\n"), len(text) - text.rindex("\n"))
+
+    def at_byte(self, text: str, offset: int) -> "Location":
+        """Return the location of a byte of a text that begins here. DuckDB's positions count bytes of UTF-8."""
+        return self.after(text.encode()[:offset].decode(errors="ignore"))
+
+    def refuse(self, problem: str, hint: str) -> NoReturn:
+        """Raise a `PipelineError` for a mistake here."""
+        raise PipelineError(f"{self}: {problem}", hint=hint) from None
+
+
+def check_name(name: str, location: Location) -> None:
+    """Raise a `PipelineError` for a name that could be one of those that plans use."""
+    if name.startswith("__"):
+        location.refuse(f"the name {name} is reserved, like all that begin with two underscores", "rename it")
+
 
 @dataclass(frozen=True, slots=True)
 class SqlColumn:
@@ -24,6 +46,7 @@ class SqlColumn:
     name: str
     type: str
     is_nullable: bool = True
+    location: Location = field(default=Location(), compare=False, repr=False, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,59 @@
+"""Asks DuckDB about types, texts and the syntax of queries."""
+
+import json
+from functools import cache
+from typing import Any
+
+import duckdb
+
+from fluvial.declare.sql.habits import QUERY_HABITS, TYPE_HABITS, find_habit
+from fluvial.declare.sql.tokens import Token, tokenize
+from fluvial.declare.views import Location
+
+
+@cache
+def _database() -> Any:
+    switched_off = ("enable_external_access", "autoload_known_extensions", "autoinstall_known_extensions")
+    return duckdb.connect(config={"threads": 1, **dict.fromkeys(switched_off, False)})
+
+
+def read_text(token: Token) -> str:
+    """Return the value of a string literal."""
+    if token.text.startswith("'"):
+        return token.text[1:-1].replace("''", "'")
+    with _database().cursor() as cursor:
+        try:
+            return str(cursor.execute(f"SELECT {token.text}").fetchall()[0][0])
+        except duckdb.Error:
+            token.location.refuse(f"{token.text} is not a text", "write it in single quotes")
+
+
+def read_type(text: str, location: Location) -> str:
+    """Return a type as DuckDB prints it: ``int8`` is ``BIGINT``."""
+    with _database().cursor() as cursor:
+        try:
+            return str(cursor.sql(f"SELECT CAST(NULL AS {text})").types[0])
+        except duckdb.Error as error:
+            hint = str(error).partition(": ")[2].split("\n\n")[0].splitlines()[-1]
+            if habit := find_habit(tokenize(text, location), TYPE_HABITS):
+                hint = habit.hint
+            elif hint.startswith("syntax error"):
+                hint = "put a comma between columns"
+            location.refuse(f"{' '.join(text.split())} is not a type", hint)
+
+
+def check_syntax(select: str, location: Location, subject: str) -> None:
+    """Raise a `PipelineError` unless a text is one query. Its message begins with ``subject``."""
+    literal = select.replace("'", "''")
+    with _database().cursor() as cursor:
+        parsed = json.loads(cursor.execute(f"SELECT json_serialize_sql('{literal}')").fetchall()[0][0])
+    if not parsed["error"] and len(parsed["statements"]) == 1:
+        return
+    if habit := find_habit(tokenize(select, location), QUERY_HABITS):
+        habit.location.refuse(f"{subject}: {habit.words} cannot be used like this", habit.hint)
+    if parsed.get("error_type") != "parser":
+        location.refuse(f"{subject} is not one query", "write one SELECT after AS")
+    location.at_byte(select, int(parsed.get("position", 0))).refuse(
+        f"{subject}: {parsed['error_message']}",
+        "look for a missing comma or a misspelled keyword up to here; a name that is a keyword needs double quotes",
+    )
