@@ -1,6 +1,7 @@
 """The layers of the package: a module imports its own part and lower layers, never a sibling or a higher one."""
 
 import ast
+import re
 import sys
 from functools import cache
 from graphlib import TopologicalSorter
@@ -56,6 +57,8 @@ ORACLE = {"fluvial.aggregates", "fluvial.verify.oracle", *DATA}
 ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}
 # `fluvial.stream_apps` imports the worker's app only when Faust's command line looks for it.
 FAUST = ("fluvial.stream_apps", "fluvial.run.worker")
+# The oracle has its own reader on purpose; the other two create topics, users and permissions.
+KAFKA_CLIENT_PACKAGES = {"transport", "verify.oracle", "provision", "cluster"}
 
 
 @cache
@@ -71,6 +74,7 @@ def modules() -> dict[str, Path]:
     return {name: path for name, path in found.items() if "Released import path" not in path.read_text()[:30]}
 
 
+@cache
 def imports(path: Path, *, when_imported: bool = False) -> set[str]:
     """Return the modules and names that a file imports, on request only those that it needs to be imported itself."""
     found: set[str] = set()
@@ -121,6 +125,24 @@ def test_no_imports_form_a_cycle() -> None:
 def test_no_module_is_imported_by_the_name_of_its_top_folder() -> None:
     for path in modules().values():
         assert not {m for m in imports(path) if m.split(".")[0] in FOLDERS}, path
+
+
+def test_few_packages_import_a_client_of_kafka() -> None:
+    client = re.compile(r"aiokafka|confluent_kafka(?!\.schema_registry)")
+    users = [module for module, path in modules().items() if any(map(client.match, imports(path)))]
+    assert [module for module in users if part(module) not in KAFKA_CLIENT_PACKAGES] == []
+
+
+def test_repair_does_not_depend_on_replay() -> None:
+    """Also not indirectly. The layers would allow it for `run.repair_sources`."""
+    pending = {module for module in modules() if "repair" in module.split(".") and part(module) == "stream_apps"}
+    pending |= {"fluvial.run.repair_sources"}
+    dependencies = {"fluvial"}  # not followed: it names the whole public interface, and loads it on demand
+    while pending:
+        dependencies |= pending
+        pending = {name for module in pending for name in imports(modules()[module]) & modules().keys()} - dependencies
+    assert "fluvial.log.sources" in dependencies
+    assert [module for module in dependencies if part(module) == "correct.replay"] == []
 
 
 def test_the_oracle_shares_no_code_with_the_engine() -> None:
