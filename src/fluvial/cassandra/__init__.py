@@ -201,6 +201,18 @@ def connected(settings: CassandraSettings, purpose: Purpose, *, keyspace: str | 
         close(session)
 
 
+@contextmanager
+def cassandra_errors() -> Iterator[None]:
+    """Raise the driver's errors as `CassandraError`."""
+    try:
+        yield
+    except DRIVER_ERRORS as e:
+        raise CassandraError(
+            f"a request to Cassandra has failed: {type(e).__name__}: {e}",
+            hint="`fluvial status` shows the servers, `fluvial init --rights show` the permissions of each service",
+        ) from None
+
+
 def _profile(settings: CassandraSettings, purpose: Purpose) -> ExecutionProfile:
     level = settings.write_consistency if purpose == "write" else settings.read_consistency
     return ExecutionProfile(

@@ -4,7 +4,7 @@ from pathlib import Path
 
 from fluvial.avro.registry import COMPATIBILITY, Registry
 from fluvial.avro.schema import SCHEMA_DIR
-from fluvial.cassandra import connected
+from fluvial.cassandra import cassandra_errors, connected
 from fluvial.declare.topics import Topic
 from fluvial.errors import SchemaError, TransportError
 from fluvial.plan.graph import Catalog, KafkaTopic
@@ -52,7 +52,7 @@ def provision(
     findings = [*ensure_topics(admin.client, topic_specs(catalog, kafka, worker_group)), *sources]
     with Registry(registry) as client:
         findings += [_subject(client, topic) for topic in catalog.topics]
-    with connected(cassandra, "write") as session:
+    with cassandra_errors(), connected(cassandra, "write") as session:
         findings += _tables(session, cassandra, catalog)
     return ProvisioningReport(tuple(findings))
 

@@ -11,7 +11,7 @@ from cassandra.metadata import protect_name
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
+from fluvial.cassandra import cassandra_errors, connected
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed, read_logs
 from fluvial.correct.rebuild.newest_rows import read_newest_of_several
@@ -182,7 +182,7 @@ class Application:
             for topic in (*rekeyed, *(pipeline.result_topic for pipeline in pipelines)):
                 replace_schema(registry, f"{topic}-value", catalog.schema_of(topic))
         self._provision([pipeline.name for pipeline in pipelines])  # first, because CQL files may alter the tables
-        with connected(s.cassandra, "write", keyspace=s.cassandra.keyspace) as session:
+        with cassandra_errors(), connected(s.cassandra, "write", keyspace=s.cassandra.keyspace) as session:
             for pipeline in pipelines:
                 spec = table_spec(pipeline, catalog.schema_of(pipeline.result_topic))
                 alter_table(session, s.cassandra.keyspace, spec, self._deployment.generation(pipeline.name))
@@ -258,7 +258,7 @@ class Application:
 
     def _replays_to_repeat(self, step: Step, pipeline: PlannedPipeline) -> list[EarlierReplay]:
         s, rebuild = self._settings, self._deployment.rebuilds[step.name]
-        with connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
+        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
             rows = StoredRows(session, s.cassandra.keyspace)
             generation = self._deployment.generation(step.name)
             replays = replays_to_repeat(pipeline, rows.replays(step.name), generation)
@@ -312,7 +312,7 @@ class Application:
 
     def _delete_old_rows(self, pipelines: Sequence[tuple[Step, PlannedPipeline]]) -> None:
         s = self._settings
-        with connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
+        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
             planner, rows = self._planner(registry), StoredRows(session, s.cassandra.keyspace)
             old_rows = {step.name: self._old_rows(step, planner, rows) for step, _ in pipelines}
             for _, pipeline in pipelines:

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
-from fluvial.cassandra import DRIVER_ERRORS, CassandraError, connected
+from fluvial.cassandra import cassandra_errors, connected
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
@@ -148,7 +148,7 @@ class StoreCheck:
 
     def find_source_losses(self) -> list[Loss]:
         """Return the losses of source and checkpoint topics."""
-        with _named_errors():
+        with cassandra_errors():
             stored = self._read_marks()
             if not stored:
                 return []
@@ -160,7 +160,7 @@ class StoreCheck:
         self._marks = {}
         if not self.is_provisioned:
             return []
-        with _named_errors():
+        with cassandra_errors():
             stored = self._read_marks()
             topics = {p.name: (*self._inputs(p), p.result_topic) for p in self._pipelines}
             current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
@@ -180,7 +180,7 @@ class StoreCheck:
 
     def store_marks(self) -> None:
         """Write the marks of the last `find_losses`."""
-        with _named_errors():
+        with cassandra_errors():
             for pipeline, marks in self._marks.items():
                 write_marks(self._session, self._keyspace, pipeline, marks)
                 self._last_written.pop(pipeline, None)
@@ -292,12 +292,3 @@ class StoreCheck:
             if is_lost:
                 return replace(mark, is_lost=True)
         return replace(candidates[-1], is_lost=False)
-
-
-@contextmanager
-def _named_errors() -> Iterator[None]:
-    hint = "`fluvial status` shows the servers, `fluvial init --rights show` the permissions of each service"
-    try:
-        yield
-    except DRIVER_ERRORS as e:
-        raise CassandraError(f"a request to Cassandra has failed: {type(e).__name__}: {e}", hint=hint) from None
