@@ -15,6 +15,7 @@ from fluvial.columnar.columns import read_only
 from fluvial.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.compiling import kernel, load_word, non_negative, store_word
 from fluvial.errors import SinkError
+from fluvial.log.versions import version_of
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
@@ -229,7 +230,6 @@ def _must_fit(column: Longs, dtype: str, kind: str) -> None:
             raise SinkError(f"{extreme} does not fit into CQL's {kind}", hint="declare the table's column as bigint")
 
 
-OFFSET_BITS = 44
 # The greatest time to live that Cassandra accepts.
 MAX_TTL_SECONDS = 20 * 365 * 24 * 3600
 # A key component's length is a uint16 in the composite form of the partition key, and so is a clustering cell's.
@@ -327,7 +327,7 @@ class RowBatches:
 
 def result_timestamps(columns: Mapping[str, Column], retention_days: int) -> RowTimestamps:
     """Return the stamps of result rows: written at ``generation << 44 | source_offset``, expiring with their window."""
-    written = (_longs(columns, "generation") << OFFSET_BITS) | _longs(columns, "source_offset")
+    written = version_of(_longs(columns, "generation"), _longs(columns, "source_offset"))
     expires = _longs(columns, "window_end") + retention_days * _DAY_MS if retention_days else None
     return RowTimestamps(written, expires, replaces=True)
 
