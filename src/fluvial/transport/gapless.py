@@ -10,6 +10,7 @@ earlier ones of its partition, and only the last one needs a delivery report. Th
 """
 
 import contextlib
+import logging
 import random
 import time
 from dataclasses import dataclass, field, replace
@@ -46,6 +47,7 @@ class GaplessProducerThread(ProducerThread):
     def __init__(self, options: ProducerOptions) -> None:
         super().__init__(options)
         self._config |= {"enable.gapless.guarantee": True, "message.timeout.ms": 0}
+        self._config["logger"].addFilter(_is_for_users)
         self._topics: dict[str, _Topic] = {}
 
     def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
@@ -90,6 +92,11 @@ class GaplessProducerThread(ProducerThread):
         if error.code() not in _CONSEQUENCES:
             topic = chunk.delivery.topic
             self.stop(f"a record for {topic} failed: {self._describe_failure(error, topic, key, partition)}")
+
+
+def _is_for_users(record: logging.LogRecord) -> bool:
+    """Drop librdkafka's warning about an option that users cannot change, also from the logs of their own programs."""
+    return "enable.gapless.guarantee is experimental" not in record.getMessage()
 
 
 def _choose_partitions(records: OutgoingRecords, count: int) -> I64:

@@ -13,7 +13,7 @@ from fluvial.columnar.records import I64, Spans
 BY_KEY = -1
 NOW = 0
 
-Headers = list[tuple[str, bytes]]
+Headers = list[tuple[str, bytes | None]]
 
 
 class ProducerRecord(NamedTuple):
@@ -21,7 +21,7 @@ class ProducerRecord(NamedTuple):
 
     key: bytes | None
     value: bytes | None
-    headers: tuple[tuple[str, bytes], ...] = ()
+    headers: tuple[tuple[str, bytes | None], ...] = ()
     partition: int | None = None
     timestamp: int | None = None
 

@@ -34,6 +34,9 @@ IDLE_POLL_SECONDS = 0.5
 MISSING_SECONDS = 30.0
 # Other threads can get the GIL after so many records.
 RECORDS_PER_TURN = 4_096
+# The first lookups may be answered on the bootstrap connection, which librdkafka then closes.
+START_LOOKUPS = 3
+START_LOOKUP_SECONDS = 0.2
 CLOSED = "the publisher was closed"
 
 ReportCallback = Callable[[KafkaError | None, Message], None]
@@ -87,6 +90,7 @@ class ProducerThread:
         self._settled_chunks: list[DeliveryChunk] = []
         self._stop_reason: str | None = None
         self._last_sent_at = float("-inf")
+        self._is_starting = True
         self._skips_linger = False
 
     def start(self) -> None:
@@ -170,6 +174,15 @@ class ProducerThread:
 
     def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         self._produce(chunk, records, repeat(self._new_callback(chunk, 1)))
+        if self._is_starting:
+            self._speed_up_start(chunk.delivery.topic)
+
+    def _speed_up_start(self, topic: str | None) -> None:
+        """Request metadata: once connected, librdkafka asks for its producer id after these, or else after half a second."""
+        self._is_starting = False
+        with contextlib.suppress(KafkaException):
+            for _ in range(START_LOOKUPS):
+                self._client.list_topics(topic, timeout=START_LOOKUP_SECONDS)
 
     def _new_callback(self, chunk: DeliveryChunk, records: int) -> ReportCallback:
         """Return the callback for delivery reports that each stand for a number of records."""

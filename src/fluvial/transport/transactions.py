@@ -68,7 +68,7 @@ class TransactionalProducerThread(ProducerThread):
 
     def initialize(self) -> asyncio.Future[None]:
         """Fence earlier producers with the same id, and wait until their last transaction has ended."""
-        return self._submit(lambda: self._ask_coordinator(self._client.init_transactions))
+        return self._submit(self._initialize)
 
     def commit(self) -> asyncio.Future[None]:
         """Commit the open transaction, if there is one. All of its records must have an outcome."""
@@ -88,6 +88,10 @@ class TransactionalProducerThread(ProducerThread):
 
         self._jobs.put(run_job)
         return finished
+
+    def _initialize(self) -> None:
+        self._speed_up_start(None)
+        self._ask_coordinator(self._client.init_transactions)
 
     def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         if not self._is_in_transaction:
