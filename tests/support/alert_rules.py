@@ -9,6 +9,7 @@ from fluvial.declare.alert_rules import AlertRule, Condition, RateOfChange, Thre
 from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.gate import OutputGate
 from fluvial.stream_apps.operators.alerts.operator import AlertOperator
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput
 from fluvial.transport.messages import columns_of
@@ -75,7 +76,7 @@ def evaluate(
 
     def create() -> tuple[Aggregation, AlertOperator]:
         aggregation = Aggregation(pipeline, partition=0, upstream_partitions=upstream_partitions)
-        return aggregation, AlertOperator(rule, aggregation, upstream_partitions)
+        return aggregation, AlertOperator(rule, aggregation, OutputGate(pipeline.key), upstream_partitions)
 
     aggregation, evaluation = create()
     changes: list[AlertChange] = []

@@ -21,11 +21,13 @@ from fluvial.engine.layout import (
     as_words,
 )
 from fluvial.engine.snapshots import SnapshotBuffer, State
+from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.fingerprints import rule_fingerprint
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.steps import AlertStep
+from fluvial.stream_apps.gate import OutputGate
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import CorrectionJob, KeyToCorrect
 from fluvial.stream_apps.operators.alerts.corrections.messages import Answer, Message, Request, key_hashes, messages_in
 from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorrections, PendingKey
@@ -366,11 +368,10 @@ class AlertOperator(Follower):
     @classmethod
     def from_step(cls, step: AlertStep, context: OperatorContext) -> Self:
         assert isinstance(context.head, WindowOperator)
-        return cls(step.rule, context.head, context.upstream_partitions)
+        return cls(step.rule, context.head.aggregation, context.head.gate, context.upstream_partitions)
 
-    def __init__(self, rule: AlertRule, windows: WindowOperator, upstream_partitions: int) -> None:
-        aggregation = windows.aggregation
-        self._gate = windows.gate
+    def __init__(self, rule: AlertRule, aggregation: Aggregation, gate: OutputGate, upstream_partitions: int) -> None:
+        self._gate = gate
         self.name = f"alert:{rule.name}"
         self.pipeline = rule.pipeline
         self.fingerprint = rule_fingerprint(rule)
