@@ -373,11 +373,15 @@ class Sink:
         self.counts.read += len(records)
         self.counts.nulls += int((~events.ok).sum()) - len(events.errors)
         self._warn_expired(topic.name, topic, rows.expired)
-        new_series = (
-            self._catalogue.find_new(plan, topic.target.time, columns, chosen) if self._catalogue is not None else None
-        )
-        ages = row_ages(records, events, rows.source)
-        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages))
+        layout = topic.target.layout
+        if layout is None:
+            new_series = self._catalogue and self._catalogue.find_new(plan, topic.target.time, columns, chosen)
+            ages = row_ages(records, events, rows.source)
+            return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages))
+        new_series = self._catalogue and self._catalogue.find_new_of_view(plan, layout, columns, chosen)
+        # No row of a view is final, whatever its columns are called.
+        ages = RowAges(rows.source, np.full(rows.rows, NO_TIME), records.timestamp[rows.source])
+        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, Urgency.EARLY)
 
     def _warn_expired(self, name: str, topic: SinkTopic, expired: int) -> None:
         """Warn once per topic about rows that are too old for their table; `CassandraWriter.counts` has their number."""

@@ -16,6 +16,7 @@ from fluvial.columnar.records import I64, U8, Column, DoubleLists, Doubles, Long
 from fluvial.compiling import kernel, load_word, non_negative, store_word
 from fluvial.errors import SinkError
 from fluvial.log.versions import version_of
+from fluvial.sinks.text_cells import parse_cells
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
@@ -186,6 +187,7 @@ def cql_cells(column: Column, cql_type: str) -> Spans:
 
     ``Longs`` become bigint, int, smallint, tinyint, timestamp (epoch ms), date (days since the epoch), boolean, double
     or float; ``Doubles`` double or float; ``Spans`` text, ascii or blob; lists become ``list<text>``, ``list<double>``.
+    Texts are parsed for decimal, varint, uuid and ``list<bigint>``.
 
     Raises:
         SinkError: the column cannot be converted to that type, or a number is out of its range.
@@ -205,6 +207,10 @@ def cql_cells(column: Column, cql_type: str) -> Spans:
             return _unset(fixed_width(column.values, _DOUBLES[kind]), column.valid)
         case Spans() if kind in _TEXTS:
             return Spans(column.buffer, column.start, np.where(column.length < 0, UNSET, column.length))
+        case Spans() if kind in ("decimal", "varint", "uuid"):
+            return cql_cells(parse_cells(column, kind), "blob")
+        case StringLists() if kind == "list<bigint>":
+            return _list_cells(column.offsets, parse_cells(column.items, "bigint"))
         case StringLists() if kind == "list<text>":
             return string_list_cells(column)
         case DoubleLists() if kind == "list<double>":

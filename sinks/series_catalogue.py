@@ -22,8 +22,9 @@ from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS, connected, prepare_cached
-from fluvial.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, values_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, Spans
+from fluvial.columnar.view_layout import FIRST_MS, LAST_MS, ViewLayout
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryError, QueryTable, describe_table, describe_tables
 from fluvial.query.plan import key_text
@@ -154,13 +155,28 @@ class SeriesCatalogue:
 
     def find_new(self, plan: InsertPlan, time: str, columns: Mapping[str, Column], rows: I64) -> NewSeries | None:
         """Return the series and hours in the given rows that are not in the cache; None if there are none."""
-        keys = [columns[name] for name in plan.partition_key if name != plan.bucket]
-        times = columns[time]
+        names = [name for name in plan.partition_key if name != plan.bucket]
+        return self._find_new(plan, names, columns[time], columns, rows)
+
+    def find_new_of_view(
+        self, plan: InsertPlan, layout: ViewLayout, columns: Mapping[str, Column], rows: I64
+    ) -> NewSeries | None:
+        """Like `find_new`. Only rows with a time count: what stands for null would make readers ask for 2,000 years."""
+        if layout.time is None:
+            return None
+        unit_ms = 24 * HOUR_MS if layout.cql_types[layout.time] == "date" else 1
+        times = values_of(columns, layout.time) * unit_ms
+        has_time = (times > FIRST_MS) & (times <= LAST_MS - unit_ms)
+        return self._find_new(plan, layout.key, longs(times), columns, rows[has_time[rows]])
+
+    def _find_new(
+        self, plan: InsertPlan, names: Sequence[str], times: Column, columns: Mapping[str, Column], rows: I64
+    ) -> NewSeries | None:
         if not len(rows) or not isinstance(times, Longs):
             return None
         types = dict(plan.columns)
-        names = [name for name in plan.partition_key if name != plan.bucket]
-        cells = [cql_cells(c, types[n]) for c, n in zip(keys, names, strict=True)]
+        keys = [(columns[name], types[name]) for name in names]
+        cells = [cql_cells(column, cql_type) for column, cql_type in keys]
         packed = composite_keys(cells or [repeat_text("", len(times))], rows)
         groups, count = group_keys(packed)
         hour = np.floor_divide(times.values[rows], HOUR_MS) * HOUR_MS
@@ -277,14 +293,15 @@ def _plan(session: Any, keyspace: str, time: str) -> InsertPlan:
     return InsertPlan(keyspace, CATALOGUE, prepared.query_id, columns, key, ("series",), "day", False, prepared)
 
 
-def _texts(keys: Sequence[Column], rows: I64) -> list[str]:
-    parts = [_part(column, rows) for column in keys]
+def _texts(keys: Sequence[tuple[Column, str]], rows: I64) -> list[str]:
+    parts = [_part(column, cql_type, rows) for column, cql_type in keys]
     return [key_text(part) for part in zip(*parts, strict=True)] if parts else [""] * len(rows)
 
 
-def _part(column: Column, rows: I64) -> list[Any]:
+def _part(column: Column, cql_type: str, rows: I64) -> list[Any]:
     if isinstance(column, Longs):
-        return list(column.values[rows].tolist())
+        dtype = {"date": "datetime64[D]", "boolean": "bool"}.get(cql_type, "int64")
+        return list(column.values[rows].astype(dtype).tolist())
     assert isinstance(column, Spans)
     return [(column.bytes_at(i) or b"").decode(errors="replace") for i in rows.tolist()]
 

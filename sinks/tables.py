@@ -15,6 +15,7 @@ from cassandra.policies import HostDistance
 
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Spans
+from fluvial.columnar.view_layout import ViewLayout
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.sinks.flow_control import EXPIRY_HINT
@@ -145,22 +146,25 @@ def _key(partition_key: Sequence[str], clustering: Sequence[str]) -> str:
 class TableTarget:
     """A table, its column with the row's time (the first clustering column), and the functions that complete its rows.
 
-    ``complete`` adds the columns of the table that are not in the decoded ones, except for the bucket.
+    ``complete`` adds the columns of the table that are not in the decoded ones, except for the bucket. A view has a
+    ``layout``; its records have their bucket, so that is an ordinary part of the partition key here.
     """
 
     table: Table
     time: str
     complete: Callable[[Columns], Columns]
     stamps: Callable[[Columns], RowTimestamps]
+    layout: ViewLayout | None = None
 
     def rows(self, columns: Columns) -> tuple[Columns, RowTimestamps]:
         """Return all columns of the table and the stamps of the rows."""
+        bucket = self.table.bucket
+        if bucket is None:
+            return self.complete(columns), self.stamps(columns)
         times = columns[self.time]
         if not isinstance(times, Longs):
             raise SinkError(f"{self.table.name}: {self.time} is not a timestamp", hint="correct the topic's schema")
-        bucket = self.table.bucket
-        buckets = {} if bucket is None else {str(bucket): time_buckets(times.values, bucket)}
-        return {**self.complete(columns), **buckets}, self.stamps(columns)
+        return {**self.complete(columns), str(bucket): time_buckets(times.values, bucket)}, self.stamps(columns)
 
 
 def result_target(table: Table) -> TableTarget:
@@ -170,6 +174,16 @@ def result_target(table: Table) -> TableTarget:
         return result_timestamps(columns, table.retention_days)
 
     return TableTarget(table, "window_start", lambda columns: columns, stamps)
+
+
+def view_target(layout: ViewLayout) -> TableTarget:
+    """Return the target of a view's rows. They have versions like those of a pipeline, and never expire."""
+
+    def complete(fields: Columns) -> Columns:
+        return {name: fields[field] for name, field in layout.fields.items()}
+
+    table = Table(layout.name, layout.partition_key, None, layout.clustering)
+    return TableTarget(table, layout.time or "", complete, lambda fields: result_timestamps(fields, 0), layout)
 
 
 def readings_target(retention_days: int) -> TableTarget:

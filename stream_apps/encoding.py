@@ -13,7 +13,7 @@ from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.engine.keys import record_keys
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns
+from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns, ViewChanges
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
@@ -63,6 +63,8 @@ def encode_output(
     ]
     encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
     encoded += [_encode_plain(records, writers.encoders[records.topic]) for records in output.plain]
+    for changes in output.views:
+        encoded += encode_changes(changes, writers.encoders[changes.view.result_topic])
     if output.marks:
         encoded.append(EncodedRecords(plan.topic, output.marks))
     if dead := output.dead + output.failures:
@@ -71,6 +73,18 @@ def encode_output(
     for copies in output.rekeyed:
         encoded += _encode_copies(copies, writers, partitions[copies.rekey.topic])
     return encoded
+
+
+def encode_changes(changes: ViewChanges, encoder: Encoder) -> Iterator[EncodedColumns | EncodedRecords]:
+    """Yield the deletions and the upserts of a view's result topic."""
+    from fluvial.stream_apps.view_records import changes_to_records  # loads DuckDB, which pipelines do without
+
+    records, is_deletion = changes_to_records(changes)
+    values = encoder.encode(records.columns)
+    if is_deletion.any():
+        yield _as_deletions(records.topic, records.keys.take(is_deletion), values.take(is_deletion))
+    if not is_deletion.all():
+        yield EncodedColumns(records.topic, records.keys.take(~is_deletion), values.take(~is_deletion))
 
 
 def _encode_plain(records: TopicColumns, encoder: Encoder) -> EncodedColumns | EncodedRecords:
@@ -108,10 +122,13 @@ def encode_deletions(pipeline: PlannedPipeline, encoder: Encoder, rows: Mapping[
     fields = {spec.name: spec for spec in encoder.layout.columns}
     blanks = {name: blank_column(fields[name], len(rows["window_start"])) for name in blank_fields(fields)}
     values = encoder.encode({name: blanks[name] if name in blanks else rows[name] for name in fields})
-    keys = record_keys(rows, pipeline.key)
+    return _as_deletions(pipeline.result_topic, record_keys(rows, pipeline.key), values)
+
+
+def _as_deletions(topic: str, keys: Spans, values: Spans) -> EncodedRecords:
     headers = ((DELETED_HEADER, b"true"),)
     records = [ProducerRecord(key, value, headers) for key, value in zip(keys.tolist(), values.tolist(), strict=True)]
-    return EncodedRecords(pipeline.result_topic, records)
+    return EncodedRecords(topic, records)
 
 
 def encode_with_blanks(encoder: Encoder, columns: Mapping[str, Column]) -> Spans:

@@ -96,6 +96,10 @@ class Catalog:
         requested = {name.strip() for name in names.split(",")} - {""}
         return tuple(view for view in self.views if view.name in requested or not requested)
 
+    def select_results(self, names: str = "") -> tuple[PlannedPipeline | PlannedView, ...]:
+        """Return all that has a table and a result topic: the pipelines of `select`, and then the views."""
+        return (*self.select(names), *self.select_views(names))
+
     def plans(self, names: str = "") -> dict[str, TopicPlan]:
         """Return how a worker that runs these pipelines (see `select`) processes each topic."""
         return plan_topics(self.select(names), self.alerts, self.select_views(names))
@@ -121,7 +125,7 @@ class Catalog:
     @cached_property
     def result_schemas(self) -> Mapping[str, dict[str, Any]]:
         """The Avro schema of every result topic, by topic."""
-        return {p.result_topic: self._schemas[p.result_topic] for p in self.pipelines}
+        return {one.result_topic: self._schemas[one.result_topic] for one in self.select_results()}
 
     @cached_property
     def topics(self) -> tuple[KafkaTopic, ...]:

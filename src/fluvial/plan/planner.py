@@ -11,6 +11,7 @@ from fluvial.plan.passes.collect_alerts import collect_alerts
 from fluvial.plan.passes.collect_lookups import collect_lookups
 from fluvial.plan.passes.collect_pipelines import collect_pipelines
 from fluvial.plan.passes.derive_rows import derive_rows
+from fluvial.plan.passes.derive_view_rows import derive_view_rows
 from fluvial.plan.passes.inherit_identity import inherit_identity
 from fluvial.plan.passes.join_streams import join_streams
 from fluvial.plan.passes.order_pipelines import order_pipelines
@@ -55,6 +56,7 @@ GRAPH_PASSES = (
     plan_pipelines,
     collect_lookups,
     plan_views,
+    derive_view_rows,
     collect_alerts,
 )
 

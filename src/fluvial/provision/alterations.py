@@ -76,7 +76,7 @@ def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation:
     ]
     stored = stored_table(session, keyspace, spec.name)
     if stored is not None and not change.replaced_because and spec.note not in stored.note:
-        comment = protect_value(f"{stored.note} {spec.note}".strip())
+        comment = protect_value(spec.note if spec.is_view else f"{stored.note} {spec.note}".strip())
         statements.append(f"ALTER TABLE {table} WITH comment = {comment}")
     for statement in statements:
         try:

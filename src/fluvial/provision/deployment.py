@@ -101,7 +101,7 @@ def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog)
     findings += apply_migrations(session, cassandra.keyspace, migrations)
     # Tables with CQL files are only verified: whoever maintains the files changes the tables.
     own = created_tables(migrations)
-    specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in catalog.pipelines]
+    specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in catalog.select_results()]
     return findings + [
         (verify_table if spec.name in own else ensure_table)(session, cassandra.keyspace, spec) for spec in specs
     ]

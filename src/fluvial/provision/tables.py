@@ -13,8 +13,10 @@ from typing import Any, Protocol
 from cassandra.metadata import protect_name, protect_value
 from cassandra.protocol import ConfigurationException
 
+from fluvial.columnar.view_layout import ViewLayout
 from fluvial.errors import ProvisioningError
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.planned import PlannedView
 from fluvial.provision import Finding, SettingDifference, compared_finding
 from fluvial.query.tables import OWN_NAMES
 from fluvial.settings import CassandraSettings
@@ -203,9 +205,18 @@ class TableSpec:
     clustering: tuple[tuple[str, str], ...]
     note: str = ""
 
+    @property
+    def is_view(self) -> bool:
+        """Whether it is the table of a view. Then the note is its layout, and the whole comment."""
+        return ViewLayout.from_comment(self.note) is not None
 
-def table_spec(pipeline: PlannedPipeline, rows: Mapping[str, Any]) -> TableSpec:
-    """Return the table of a pipeline: a column per field of its rows' schema, and the bucket's date."""
+
+def table_spec(pipeline: PlannedPipeline | PlannedView, rows: Mapping[str, Any]) -> TableSpec:
+    """Return the table of a view, or of a pipeline: a column per field of its rows' schema, and the bucket's date."""
+    if isinstance(pipeline, PlannedView):
+        layout = pipeline.layout
+        order = tuple((name, "desc" if name == layout.time else "asc") for name in layout.clustering)
+        return TableSpec(layout.name, layout.cql_types, layout.partition_key, order, layout.comment)
     table = pipeline.table
     columns = {f["name"]: cql_type(f["type"]) for f in rows["fields"]}
     if table.bucket is not None:
@@ -283,12 +294,13 @@ def create_statement(spec: TableSpec) -> str:
     order = ", ".join(f"{protect_name(name)} {direction.upper()}" for name, direction in spec.clustering)
     # Time-window compaction would group rows by their write timestamps, which are offsets.
     compaction = "{'class': 'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'}"
+    comment = spec.note if spec.is_view else f"Rows of the pipeline {spec.name}. {spec.note}".strip()
     return (
         f"CREATE TABLE IF NOT EXISTS {protect_name(spec.name)} (\n    "
         + ",\n    ".join([*columns, f"PRIMARY KEY ({primary_key})"])
         + (f"\n) WITH CLUSTERING ORDER BY ({order})\n    AND " if order else "\n) WITH ")
         + f"compaction = {compaction}"
-        + f"\n    AND comment = {protect_value(f'Rows of the pipeline {spec.name}. {spec.note}'.strip())}"
+        + f"\n    AND comment = {protect_value(comment)}"
     )
 
 
@@ -346,7 +358,7 @@ def verify_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding
     differences += _compaction(session, keyspace, spec.name)
     if spec.note not in stored.note:
         hint = "readers would limit its quantiles to columns of other values: ALTER TABLE … WITH comment"
-        differences.append(SettingDifference("comment", stored.note, spec.note, hint))
+        differences.append(SettingDifference("comment", stored.note, spec.note, APPLY_HINT if spec.is_view else hint))
     return compared_finding("table", spec.name, differences)
 
 

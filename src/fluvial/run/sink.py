@@ -21,10 +21,11 @@ from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
 from fluvial.monitoring.health import monitored
 from fluvial.plan.graph import DEAD_LETTER, Catalog
+from fluvial.plan.views.planned import PlannedView
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink, SinkTopic
-from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target
+from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target, view_target
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
@@ -127,7 +128,7 @@ def build_sink(
     traces: Tracer = NO_TRACING,
     deployment: DeploymentRecord | None = None,
 ) -> WatchedSink:
-    """Return a sink for the configured pipelines. Contacts the registry and Kafka, and connects to Cassandra.
+    """Return a sink for the configured pipelines and views. Contacts the registry and Kafka, and connects to Cassandra.
 
     ``from_available`` are the gaps in the log that may be skipped. ``deployment`` is used instead of the recorded one.
 
@@ -139,7 +140,7 @@ def build_sink(
         PipelineError: the settings name an unknown pipeline.
         StoreLostError: the tables have rows of another log.
     """
-    pipelines = catalog.select(settings.worker.pipelines)
+    pipelines = catalog.select_results(settings.worker.pipelines)
     deployment = deployment or read_deployment(settings)
     require_deployed(settings, catalog, deployment)
     if held_names := [pipeline.name for pipeline in pipelines if deployment.is_held(pipeline.name)]:
@@ -150,7 +151,7 @@ def build_sink(
     topics = [
         SinkTopic(
             p.result_topic,
-            result_target(p.table),
+            view_target(p.layout) if isinstance(p, PlannedView) else result_target(p.table),
             Decoder(catalog.schema_of(p.result_topic), registry),
             skipping_former_rows(
                 write_dead_letters, catalog.schema_of(p.result_topic), deployment.generation(p.name), registry

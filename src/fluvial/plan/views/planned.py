@@ -6,9 +6,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
+from fluvial.columnar.view_layout import ViewLayout
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.steps import Step
 from fluvial.plan.views.nodes import SHUFFLE, Node, Scan
+from fluvial.plan.views.results import derive_layout
 
 SHUFFLE_SUFFIX = ".shuffle"
 # A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
@@ -68,6 +70,11 @@ class PlannedView:
     def name(self) -> str:
         """The name of the view and of its table."""
         return self.declared.name
+
+    @cached_property
+    def layout(self) -> ViewLayout:
+        """How its table and result topic store its rows."""
+        return derive_layout(self)
 
     @property
     def shuffle_topic(self) -> str:

@@ -1,0 +1,38 @@
+"""Values of DuckDB's types that are easily lost, as SQL."""
+
+_TIMES = (
+    "'2024-02-29 23:59:59.999999'",
+    "'1969-12-31 23:59:59.9995'",
+    "'2024-01-01'",
+    "'infinity'",
+    "'0044-03-15 (BC)'",
+)
+VALUES = {
+    "VARCHAR": ("''", "'(null)'", "repeat('ä\"', 40000) || chr(0)", "'null'"),
+    "BOOLEAN": ("true", "false"),
+    "TINYINT": ("-128", "127"),
+    "UINTEGER": ("0", "4294967295"),
+    "BIGINT": ("-9223372036854775808", "9007199254740993"),
+    "UBIGINT": ("18446744073709551615",),
+    "HUGEINT": ("-128", "128", "0", "99999999999999999999999999999999999999"),
+    "DECIMAL(38,10)": ("0", "-0.0000000001", "'1234567890123456789012345678.0123456789'"),
+    "DECIMAL(2,2)": ("-0.05",),
+    "FLOAT": ("0.1", "'nan'"),
+    "DOUBLE": ("0.1", "'-inf'", "'nan'", "5e-324"),
+    "DATE": _TIMES,
+    "TIMESTAMP": _TIMES,
+    "TIMESTAMP WITH TIME ZONE": _TIMES,
+    "TIMESTAMP_NS": ("'2024-01-01 00:00:00.123456789'",),
+    "TIME": ("'23:59:59.999999'",),
+    "INTERVAL": ("'1 month -2 days 3 microseconds'",),
+    "BLOB": ("''", r"'\xFF\x00'"),
+    "UUID": ("'f47ac10b-58cc-4372-a567-0e02b2c3d479'",),
+    "JSON": ("'{\"a\": null}'",),
+    "ENUM('a', 'b')": ("'b'",),
+    "VARCHAR[]": ("[]", "['a', '']", r"[NULL, 'NULL', '', ' a, ''b'' \ ]']"),
+    "INTEGER[]": ("[1, -2]", "[NULL, 3]"),
+    "FLOAT[]": ("[0.1, 'nan'::FLOAT]", "[0.1, NULL]"),
+    "DATE[]": ("['2024-01-01', NULL]",),
+    "STRUCT(a VARCHAR, b DOUBLE[])": ("{a: 'x}, ', b: [0.1, NULL]}", "{a: NULL, b: NULL}"),
+    "MAP(VARCHAR, UBIGINT)": ("MAP {'a=b': 1, '': NULL}",),
+}
