@@ -1,6 +1,5 @@
 """Runs the nodes of a view in several partitions without Kafka, and compares its rows with DuckDB's."""
 
-import math
 import random
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -18,7 +17,8 @@ from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import cut_pieces
 from fluvial.stream_apps.operators.views.tables import StoredTable
-from fluvial.stream_apps.operators.views.workspace import Workspace
+from fluvial.stream_apps.operators.views.workspace import Workspace, carrier_type
+from fluvial.verify.view_reference import ViewReference, compare_rows, list_rows
 
 PARTITIONS = 2
 START = datetime(2026, 3, 28, 22, tzinfo=UTC)
@@ -68,8 +68,8 @@ def reference_database():
     return open_database(1 << 30)
 
 
-def plan(select):
-    return plan_view(View("v", select), list(TABLES.values()), (), "fluvial.v")
+def plan(select, **earlier):
+    return plan_view(View("v", select), list(TABLES.values()), [View(*item) for item in earlier.items()], "fluvial.v")
 
 
 def random_records(rng, count=60):
@@ -161,33 +161,21 @@ class Partitions:
                     assert_same_rows([self.rows.pop(row_id)], [row])
 
 
-def rows_by_sql(select, records):
+def rows_by_sql(view, records):
     with reference_database().cursor() as cursor:
-        for name, table in TABLES.items():
+        reference = ViewReference(cursor, view.tables.values(), (*view.upstream, view.declared))
+        for name, table in view.tables.items():
             types = {column.name: column.type for column in table.columns}
-            cursor.register(
-                f"{name}_log", pa.Table.from_pylist(records[name], shared_workspace().schema_of(list(types), types))
+            reference.add_records(
+                name, pa.Table.from_pylist(records[name], shared_workspace().schema_of(list(types), types))
             )
-        cursor.execute(
-            """CREATE TEMP TABLE readings AS SELECT DISTINCT * FROM readings_log;
-            CREATE TEMP TABLE orders AS FROM orders_log
-            QUALIFY row_number() OVER (PARTITION BY id ORDER BY version DESC) = 1 AND gone IS NOT true"""
-        ).fetchall()
-        return list(zip(*(column.to_pylist() for column in cursor.sql(select).to_arrow_table().columns), strict=True))
+        texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
+        return list_rows(reference.compute(view.name, texts))
 
 
 def assert_same_rows(actual, expected):
-    def order(row):
-        return [f"{value + 0.0:.7g}" if isinstance(value, float) else str(value) for value in row]
-
-    def is_equal(first, second):
-        return str(first) == str(second) or (
-            isinstance(first, float) and second is not None and math.isclose(first, second, abs_tol=1e-12)
-        )
-
-    assert len(actual) == len(expected), (sorted(map(order, actual))[:5], sorted(map(order, expected))[:5])
-    for row, other in zip(sorted(actual, key=order), sorted(expected, key=order), strict=True):
-        assert all(map(is_equal, row, other)), (row, other)
+    difference = compare_rows(expected, actual)
+    assert not difference, str(difference)
 
 
 def check_view(view, seed):
@@ -200,5 +188,5 @@ def check_view(view, seed):
         partitions.refresh(is_backlog=begin == 45)
         partitions.restart()
     partitions.settle()
-    assert partitions.failures == []
-    assert_same_rows(list(partitions.rows.values()), rows_by_sql(view.declared.select, records))
+    assert_same_rows(list(partitions.rows.values()), rows_by_sql(view, records))
+    assert partitions.failures == [], partitions.failures[0]

@@ -29,6 +29,7 @@ from fluvial.plan.views.syntax import (
     fetch_value,
     find,
     function_of,
+    is_subquery,
     is_unnesting,
     print_expression,
     signature,
@@ -177,7 +178,7 @@ def exchange(node: Node, key: Sequence[str]) -> Node:
 
 def _is_never_null(expression: Tree, not_null: frozenset[str]) -> bool:
     if not columns_of(expression):
-        return not find(expression, is_unnesting) and bool(
+        return not find(expression, lambda part: is_unnesting(part) or is_subquery(part)) and bool(
             fetch_value(f"try({print_expression(expression)}) IS NOT NULL")
         )
     if expression["class"] == "CAST" and expression["type_expr"].get("type_name", "").upper() == "DATE":

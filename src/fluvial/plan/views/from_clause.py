@@ -2,12 +2,15 @@
 
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Protocol
 
-from fluvial.plan.views.builder import Builder
+import duckdb
+
+from fluvial.plan.views.builder import Builder, columns_of
 from fluvial.plan.views.database import MACRO_PARAMETERS
-from fluvial.plan.views.joins import plan_join
+from fluvial.plan.views.filters import plan_filter, split_condition
+from fluvial.plan.views.joins import plan_join, plan_lateral
 from fluvial.plan.views.names import Field, Namespace, Relation, find_fields
 from fluvial.plan.views.nodes import Map, Node
 from fluvial.plan.views.syntax import (
@@ -15,8 +18,10 @@ from fluvial.plan.views.syntax import (
     Tree,
     arguments_of,
     column_of,
-    conjuncts_of,
+    describe,
+    find,
     function_of,
+    is_subquery,
     parse_expression,
     parse_query,
     print_expression,
@@ -26,11 +31,39 @@ from fluvial.plan.views.syntax import (
 from fluvial.plan.views.windows import plan_sessions
 
 
+@dataclass(frozen=True, slots=True)
+class Correlated:
+    """A subquery that is run for each outer row.
+
+    Attributes:
+        node: the rows that it reads.
+        query: the subquery with resolved names, over ``__input1``.
+        conditions: what such a row and the outer row must meet for it to be read.
+        names: those of its columns; empty for an expression without an alias.
+    """
+
+    node: Node
+    query: Tree
+    conditions: Sequence[Tree] = ()
+    names: Sequence[str] = ()
+
+
+class Subqueries(Protocol):
+    """See `SubqueryPlanner`, which in turn plans a ``FROM``."""
+
+    def plan_correlated(self, query: Tree, outer: Namespace) -> Correlated: ...
+
+    def filter_early(self, relation: Relation, conditions: list[Tree]) -> Relation: ...
+
+
 class Environment(Protocol):
     """The tables, views and common table expressions that a query can read."""
 
     @property
     def builder(self) -> Builder: ...
+
+    @property
+    def subqueries(self) -> Subqueries: ...
 
     def plan_table(self, name: str) -> Relation: ...
 
@@ -55,11 +88,16 @@ def tables_in(tree: Tree) -> list[str]:
     return list(dict.fromkeys(name.lower() for name in names))
 
 
-def plan_from(environment: Environment, table: Tree, where: Sequence[Tree] = ()) -> Relation:
-    """Return the rows of a ``FROM``. Inner joins also use the conditions of ``WHERE``, as in ``FROM a, b WHERE a.k = b.k``."""
+def plan_from(environment: Environment, table: Tree, where: list[Tree]) -> Relation:
+    """Return the rows of a ``FROM``. Joins take conditions out of ``where``, as in ``FROM a, b WHERE a.k = b.k``."""
     names = table.get("column_name_alias", ())
+    if len(factors := _list_factors(table)) > 2 and all(map(tables_in, factors)):
+        with suppress(NotDivisibleError):  # a lateral one
+            return _plan_product(environment.builder, [plan_from(environment, one, []) for one in factors], where)
     if table["type"] == "JOIN":
         return _plan_join(environment, table, where)
+    if table["type"] == "EMPTY":
+        return Relation(environment.plan_query(parse_query("SELECT 1")).node, ())
     if table["type"] == "BASE_TABLE":
         return environment.plan_table(table["table_name"]).with_alias(table["alias"] or table["table_name"], names)
     if table["type"] == "SUBQUERY":
@@ -111,35 +149,84 @@ def _multiply(node: Node, source: str, computed: dict[str, str]) -> Node:
     )
 
 
-def _plan_join(environment: Environment, join: Tree, where: Sequence[Tree]) -> Relation:
+def take_conditions(builder: Builder, fields: Sequence[Field], conditions: list[Tree]) -> list[Tree]:
+    """Remove the conditions that name only some fields from a list, and return them resolved."""
+    namespace = Namespace(tuple(fields))
+    taken = []
+    for condition in list(conditions):
+        # Without its table, ``auction.id`` is taken for a member of a column ``auction``, which the binder refuses.
+        with suppress(NotDivisibleError, duckdb.Error):
+            resolved = namespace.resolve(condition)
+            nulls = [f"NULL::{builder.types[column]} AS {column}" for column in sorted(columns_of(resolved))]
+            describe(f"FROM (SELECT {', '.join(['1', *nulls])}) WHERE {print_expression(resolved)}")
+            taken.append(resolved)
+            conditions.remove(condition)
+    return taken
+
+
+def _list_factors(table: Tree) -> list[Tree]:
+    """Return the parts of ``a, b, c``."""
+    if table["type"] == "JOIN" and table["ref_type"] == "CROSS" and not table["alias"]:
+        return [*_list_factors(table["left"]), *_list_factors(table["right"])]
+    return [table]
+
+
+def _plan_product(builder: Builder, factors: Sequence[Relation], where: list[Tree]) -> Relation:
+    """Join ``a, b, c`` in an order in which each has an equality with those before it, if there is one."""
+    fields = tuple(one for factor in factors for one in factor.fields)
+    conditions = take_conditions(builder, fields, where)
+    node, *remaining = (factor.node for factor in factors)
+    while remaining:
+        partner = next((other for other in remaining if _are_linked(node, other, conditions)), remaining[0])
+        remaining.remove(partner)
+        applicable = [one for one in conditions if columns_of(one) <= {*node.columns, *partner.columns}]
+        conditions = [one for one in conditions if one not in applicable]
+        node = plan_join(builder, node, partner, "INNER", applicable)
+    return Relation(node, fields)
+
+
+def _are_linked(left: Node, right: Node, conditions: Sequence[Tree]) -> bool:
+    equalities = [columns_of(condition) for condition in conditions if condition["type"] == "COMPARE_EQUAL"]
+    return any(set() < columns - set(left.columns) == columns & set(right.columns) < columns for columns in equalities)
+
+
+def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relation:
     builder = environment.builder
     if join["ref_type"] not in ("REGULAR", "CROSS", "NATURAL", "ASOF") or join["alias"]:
         raise NotDivisibleError("this kind of join")
     kind = ("ASOF " if join["ref_type"] == "ASOF" else "") + join["join_type"].replace("OUTER", "FULL")
-    where = where if kind == "INNER" else ()
+    where = [] if kind.endswith(("RIGHT", "FULL")) else where
     left = plan_from(environment, join["left"], where)
-    row_source = ""
-    if kind in ("INNER", "LEFT") and join["right"]["type"] != "JOIN" and not tables_in(join["right"]):
-        right, row_source = _plan_row_source(builder, left, join["right"])
-    else:
-        right = plan_from(environment, join["right"], where)
+    left = Relation(plan_filter(builder, left.node, take_conditions(builder, left.fields, where)), left.fields)
+    where = where if kind == "INNER" else []
+    on = split_condition(join["condition"])
+    with_subqueries = [condition for condition in on if find(condition, is_subquery)]
+    on = [condition for condition in on if condition not in with_subqueries]
+    right, row_source, lateral = _plan_right_side(environment, left, join["right"], kind)
+    if kind in ("LEFT", "SEMI", "ANTI") and not row_source:
+        right = environment.subqueries.filter_early(right, with_subqueries)
     pairs = _pair_common_fields(join, left, right)
     paired = {one for pair in pairs for one in pair}
     fields = [replace(one, is_hidden=True) if one in paired else one for one in (*left.fields, *right.fields)]
     namespace = Namespace(tuple(fields))
-    conditions = [namespace.resolve(condition) for condition in conjuncts_of(join["condition"])]
+    conditions = [namespace.resolve(condition) for condition in on]
     for number, (first, second) in enumerate(pairs, 1):
         operator = ">=" if join["ref_type"] == "ASOF" and number == len(pairs) else "="
         conditions.append(parse_expression(f"{first.column} {operator} {second.column}"))
     if row_source:
         source = f"__input0 {kind} JOIN {row_source} ON {' AND '.join(map(print_expression, conditions)) or 'true'}"
-        builder.describe([left.node], f"SELECT 1 FROM {source}")
-        node = _multiply(left.node, source, {column: f"items.{column}" for column in right.columns})
+        builder.describe([left.node, right.node], f"SELECT 1 FROM {source}")
+        items = {column: f"items.{column}" for column in right.columns}
+        if lateral is None:
+            node = _multiply(left.node, source, items)
+        else:
+            node = plan_lateral(builder, (left.node, lateral.node), items, f"FROM {source}", lateral.conditions)
     else:
-        for condition in where:
-            with suppress(NotDivisibleError):  # it names another table
-                conditions.append(namespace.resolve(condition))
-        node = plan_join(builder, left.node, right.node, kind, conditions)
+        node = plan_join(builder, left.node, right.node, kind, conditions + take_conditions(builder, fields, where))
+    if kind == "INNER":
+        node = environment.subqueries.filter_early(Relation(node, tuple(fields)), with_subqueries).node
+    if with_subqueries:
+        raise NotDivisibleError("a subquery in the condition of an outer join")
     if kind.endswith(("SEMI", "ANTI")):
         return Relation(node, left.fields)
     for first, second in pairs:
@@ -161,20 +248,33 @@ def _pair_common_fields(join: Tree, left: Relation, right: Relation) -> list[tup
     return [(pair[0], pair[1]) for pair in matches]
 
 
-def _plan_row_source(builder: Builder, left: Relation, table: Tree) -> tuple[Relation, str]:
-    """Return the fields and the SQL of rows that need no table, such as ``unnest(tags)`` or ``VALUES``."""
+def _plan_right_side(
+    environment: Environment, left: Relation, table: Tree, kind: str
+) -> tuple[Relation, str, Correlated | None]:
+    """Return the right side of a join. If it is computed for each left row, also its SQL, and its plan if it reads a table."""
+    if kind not in ("INNER", "LEFT") or table["type"] not in ("SUBQUERY", "TABLE_FUNCTION"):
+        return plan_from(environment, table, []), "", None
+    builder = environment.builder
     namespace = Namespace(left.fields)
-    alias = table["alias"]
-    if table["type"] == "TABLE_FUNCTION":
-        alias = alias or function_of(table["function"])
-        table = table | {"function": namespace.resolve(table["function"])}
-    elif table["type"] == "SUBQUERY" and table["subquery"]["node"].get("from_table", {}).get("type") == "EMPTY":
-        query = table["subquery"]["node"]
-        query = query | {"select_list": [namespace.resolve(item) for item in query["select_list"]]}
-        table = table | {"subquery": table["subquery"] | {"node": query}}
-    rows = f"LATERAL ({print_query(_select_all(table))}) AS items"
-    described = builder.describe([left.node], f"SELECT items.* FROM __input0, {rows}")
-    right = Relation(
-        left.node, tuple(Field(name, builder.new_column(kind, name), alias.lower()) for name, kind in described)
+    alias = table["alias"] or function_of(table.get("function", {}))
+    lateral = None
+    if tables_in(table):
+        try:
+            return plan_from(environment, table, []), "", None
+        except NotDivisibleError:
+            if table["type"] != "SUBQUERY":
+                raise
+        lateral = environment.subqueries.plan_correlated(table["subquery"]["node"], namespace)
+        query = lateral.query
+    elif table["type"] == "SUBQUERY":
+        query = namespace.bind_query(table["subquery"]["node"])
+    else:
+        query = _select_all(table | {"function": namespace.resolve(table["function"])})
+    node = left.node if lateral is None else lateral.node
+    rows = f"LATERAL ({print_query(query)}) AS items"
+    described = builder.describe([left.node, node], f"SELECT items.* FROM __input0, {rows}")
+    right = Relation(node, tuple(Field(name, builder.new_column(sql_type, name)) for name, sql_type in described))
+    right = right.with_alias(alias, lateral.names if lateral else ()).with_alias(
+        alias, table.get("column_name_alias", ())
     )
-    return right, f"{rows}({', '.join(right.columns)})"
+    return right, f"{rows}({', '.join(right.columns)})", lateral

@@ -7,10 +7,11 @@ One side is the *anchor*: an output row has the position of its row there. A cha
     a ASOF JOIN b ON a.k = b.k AND a.t >= b.t                  scope k, position t; one row of b before
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from fluvial.plan.views.builder import Builder, columns_of, exchange, measure_interval
+from fluvial.plan.views.filters import plan_filter
 from fluvial.plan.views.nodes import (
     ID,
     IDENTITY,
@@ -19,6 +20,7 @@ from fluvial.plan.views.nodes import (
     UNLIMITED,
     WHOLE_SCOPE,
     Access,
+    Join,
     Node,
     Reach,
     Recompute,
@@ -41,6 +43,10 @@ class _Sides:
 
 def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: Sequence[Tree]) -> Node:
     """Return a join. ``kind`` is what precedes ``JOIN``, such as ``INNER`` or ``ASOF LEFT``."""
+    if kind in ("INNER", "RIGHT", "SEMI"):
+        left, conditions = _filter_side(builder, left, conditions)
+    if kind in ("INNER", "LEFT", "SEMI", "ANTI"):
+        right, conditions = _filter_side(builder, right, conditions)
     sides = _gather_sides(builder, left, right, conditions)
     traits = [node.traits for node in sides.nodes]
     is_unique = [one.is_unique and set(one.key) <= set(key) for one, key in zip(traits, sides.keys, strict=True)]
@@ -66,11 +72,16 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
         accesses = _access_interval(builder, sides, anchor)
     columns = left.columns if is_filter else (*left.columns, *right.columns)
     select |= {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in ((anchor,) if has_one_match else (0, 1))}
-    clauses = f"FROM __input0 {kind} JOIN __input1 ON {' AND '.join(map(print_expression, conditions)) or 'true'}"
+    clauses = f"FROM __input0 {kind} JOIN __input1 ON {_print_all(conditions)}"
     builder.describe(sides.nodes, f"SELECT 1 {clauses}")
     select |= {column: column for column in columns}
-    return Recompute(
+    # An ASOF join needs its plain inequality.
+    fallible = [] if kind.startswith("ASOF") else sides.others
+    return Join(
         kind="join",
+        join_type=kind,
+        safe_condition=_print_all([condition for condition in conditions if condition not in fallible]),
+        fallible_condition=_print_all(fallible),
         inputs=sides.nodes,
         columns=columns,
         traits=joined,
@@ -80,17 +91,36 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     )
 
 
+def _print_all(conditions: Sequence[Tree]) -> str:
+    return " AND ".join(map(print_expression, conditions)) or "true"
+
+
+def _filter_side(builder: Builder, node: Node, conditions: Sequence[Tree]) -> tuple[Node, list[Tree]]:
+    """Return a side after the conditions that name only its columns, and the other conditions."""
+    own = [condition for condition in conditions if columns_of(condition) <= set(node.columns)]
+    return plan_filter(builder, node, own), [condition for condition in conditions if condition not in own]
+
+
 def plan_subquery(builder: Builder, outer: Node, inner: Node, expression: Tree, conditions: Sequence[Tree]) -> Node:
     """Return ``outer`` with a last column for an expression that reads the rows of ``inner`` which meet the conditions."""
-    sides = _gather_sides(builder, outer, inner, conditions)
-    result = builder.new_columns(sides.nodes, [print_expression(expression)], "FROM __input0")
+    # With this order, an aggregate that belongs to the outer query is an error.
+    result = builder.new_columns([outer, inner], [print_expression(expression)], f"FROM __input0 ORDER BY {ID}")
+    node = plan_lateral(builder, (outer, inner), result, "FROM __input0", conditions)
+    return replace(node, traits=replace(node.traits, is_unique=outer.traits.is_unique))
+
+
+def plan_lateral(
+    builder: Builder, inputs: tuple[Node, Node], results: Mapping[str, str], clauses: str, conditions: Sequence[Tree]
+) -> Node:
+    """Return a statement that extends each row of the first input, from the rows of the second which meet the conditions."""
+    sides = _gather_sides(builder, *inputs, conditions)
     return Recompute(
         kind="subquery",
         inputs=sides.nodes,
-        columns=(*outer.columns, *result),
-        traits=replace(sides.nodes[0].traits, is_changing=True),
-        select={column: column for column in (SCOPE, POSITION, *outer.columns)} | {IDENTITY: ID} | result,
-        clauses="FROM __input0",
+        columns=(*inputs[0].columns, *results),
+        traits=replace(sides.nodes[0].traits, is_unique=False, is_changing=True),
+        select={column: column for column in (SCOPE, POSITION, *inputs[0].columns)} | {IDENTITY: ID, **results},
+        clauses=clauses,
         accesses=tuple(_access_interval(builder, sides, 0)),
     )
 

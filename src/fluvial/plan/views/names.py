@@ -3,20 +3,30 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from fluvial.plan.views.database import quote_text
+from fluvial.plan.views.database import quote_name, quote_text
 from fluvial.plan.views.nodes import Node
 from fluvial.plan.views.syntax import (
     NotDivisibleError,
     Tree,
     column_of,
+    fetch_value,
     find,
+    function_of,
     is_aggregate,
     parse_expression,
+    parse_query,
+    print_expression,
+    print_query,
     reference,
     rewrite,
     rewrite_children,
+    signature,
+    substitute,
     walk,
 )
+
+# These name a member after the column that is their argument.
+_NAMING_FUNCTIONS = ("struct_pack", "struct_insert", "struct_update", "union_value")
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +96,9 @@ class Namespace:
         namespace = self
         expressions = []
         for item in items:
+            if stars := find(item, lambda part: part["class"] == "STAR" and part["columns"]):
+                expressions += namespace._expand_columns(item, stars[0])
+                continue
             if item["class"] == "STAR":
                 expressions += namespace._expand_star(item)
                 continue
@@ -94,9 +107,32 @@ class Namespace:
                 namespace = replace(namespace, aliases={**namespace.aliases, item["alias"].lower(): expressions[-1]})
         return expressions, namespace
 
+    def bind_query(self, query: Tree) -> Tree:
+        """Return a query without tables, inside one that defines the names which it may take from here.
+
+        ``SELECT r.n + 1`` becomes ``SELECT __rows.* FROM (SELECT __c4 AS n) r, LATERAL (SELECT r.n + 1) __rows``.
+        """
+        tables: dict[str, dict[str, str]] = {}
+        for names in (part["column_names"] for part in walk(query) if "column_names" in part):
+            for one in self._find_qualified(names) or find_fields(self.fields, names[0]):
+                tables.setdefault(one.table or "__outer", {})[one.name] = f"{one.column} AS {quote_name(one.name)}"
+        sources = "".join(
+            f"(SELECT {', '.join(items.values())}) {quote_name(name)}, " for name, items in tables.items()
+        )
+        return parse_query(f"SELECT __rows.* FROM {sources}LATERAL ({print_query(query)}) __rows") if tables else query
+
+    def _expand_columns(self, item: Tree, star: Tree) -> list[Tree]:
+        """Repeat an expression for each match of its ``COLUMNS(…)``. DuckDB chooses them, from a row of their names."""
+        visible = [one for one in self.fields if not one.is_hidden]
+        if item["alias"] or star["replace_list"] or len({one.name.lower() for one in visible}) < len(visible):
+            raise NotDivisibleError("COLUMNS with an alias, with REPLACE or over repeated names")
+        row = ", ".join(f"{quote_text(one.name)} AS {quote_name(one.name)}" for one in visible)
+        names = fetch_value(f"[*COLUMNS(*)] FROM (SELECT {print_expression(star)} FROM (SELECT {row}))")
+        return [self.resolve(substitute(item, {signature(star): name})) for name in names]
+
     def _expand_star(self, star: Tree) -> list[Tree]:
-        if star["columns"] or star.get("qualified_exclude_list"):
-            raise NotDivisibleError("COLUMNS, or EXCLUDE with the name of a table")
+        if star.get("qualified_exclude_list"):
+            raise NotDivisibleError("EXCLUDE with the name of a table")
         table = star["relation_name"].lower()
         excluded = {name.lower() for name in star["exclude_list"]}
         replaced = {entry["key"].lower(): self.resolve(entry["value"]) for entry in star["replace_list"]}
@@ -118,21 +154,22 @@ class Namespace:
             case "SUBQUERY" if self.plan_subquery is not None:
                 return self.plan_subquery(rewrite_children(part, self._resolve_part), self)
             case "SUBQUERY":
-                raise NotDivisibleError("a subquery in a join condition, or in a correlated subquery")
+                raise NotDivisibleError("a subquery in a correlated subquery, or in a table function")
             case "STAR" | "POSITIONAL_REFERENCE":
                 raise NotDivisibleError("* or #1 inside an expression")
-            case "FUNCTION" if part["function_name"] in ("struct_pack", "struct_insert", "union_value", "alias"):
-                if any(
-                    not argument.get("name") and "column_names" in argument["expression"]
-                    for argument in part["arguments"]
-                ):
-                    raise NotDivisibleError("a function that reads the name of its argument")
+            case "FUNCTION" if (call := _spell_out(part)) != part:
+                return self.resolve(call)
         if self.grouped is not None and is_aggregate(part):
             return replace(self, grouped=None).resolve(part)
         return None
 
-    def _look_up(self, names: Sequence[str]) -> Tree:
+    def _find_qualified(self, names: Sequence[str]) -> list[Field]:
+        """Return what ``table.column`` can mean, here or in a surrounding query."""
         matches = find_fields(self.fields, names[1], names[0]) if len(names) > 1 else []
+        return matches or (self.outer._find_qualified(names) if self.outer else [])
+
+    def _look_up(self, names: Sequence[str]) -> Tree:
+        matches = self._find_qualified(names)
         members = names[2:] if matches else names[1:]
         matches = matches or find_fields(self.fields, names[0])
         alias = self.aliases.get(names[0].lower()) if len(names) == 1 else None
@@ -146,5 +183,29 @@ class Namespace:
             return self.outer._look_up(names)
         if len(matches) != 1:
             raise NotDivisibleError(f"the name {'.'.join(names)}")
-        path = "".join(f"[{quote_text(member)}]" for member in members)
-        return parse_expression(matches[0].column + path) if path else reference(matches[0].column)
+        path = "".join(f".{quote_name(member)}" for member in members)
+        return parse_expression(f"({matches[0].column}){path}") if path else reference(matches[0].column)
+
+
+def _spell_out(call: Tree) -> Tree:
+    """Return a call that keeps its meaning when columns are renamed: ``lower(a)`` for ``a.lower()``, and named members."""
+    arguments = call.get("arguments", [])
+    *receiver, function = call["qualified_name"]["path"]
+    if receiver and receiver[-1].lower() not in ("main", "system", "pg_catalog"):
+        first = {"name": "", "expression": reference("") | {"column_names": receiver}}
+        return call | {
+            "schema": "",
+            "catalog": "",
+            "qualified_name": {"path": [function]},
+            "arguments": [first, *arguments],
+        }
+    if function_of(call) == "alias":
+        raise NotDivisibleError("a function that reads the name of its argument")
+    if function_of(call) not in _NAMING_FUNCTIONS:
+        return call
+    unnamed = int(function_of(call) in ("struct_insert", "struct_update"))
+    members = [
+        argument | {"name": argument.get("name") or argument["expression"].get("column_names", [""])[-1]}
+        for argument in arguments[unnamed:]
+    ]
+    return call | {"arguments": [*arguments[:unnamed], *members]}

@@ -42,6 +42,7 @@ def is_number(sql_type: str) -> bool:
 
 def can_be_scope(sql_type: str) -> bool:
     """Return whether equal values of a type have equal hashes. Intervals do not: 30 days equal a month."""
+    sql_type = sql_type.removesuffix("[]")
     return is_time(sql_type) or is_number(sql_type) or sql_type in ("VARCHAR", "BLOB", "BOOLEAN", "UUID", "TIME")
 
 
@@ -166,6 +167,18 @@ class Recompute(Node):
     clauses: str
     accesses: tuple[Access, ...]
     has_rows_without_input: bool = False
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Join(Recompute):
+    """A join. If its statement fails, the pairs of rows for which ``fallible_condition`` fails count as no match.
+
+    ``safe_condition`` is the rest of its ``ON``, and ``join_type`` what precedes ``JOIN``.
+    """
+
+    join_type: str
+    safe_condition: str
+    fallible_condition: str
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

@@ -9,15 +9,17 @@ import duckdb
 from fluvial.plan.views.aggregates import plan_aggregation
 from fluvial.plan.views.builder import Builder, exchange
 from fluvial.plan.views.database import quote_name
+from fluvial.plan.views.filters import split_condition
 from fluvial.plan.views.from_clause import plan_from, tables_in
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SHUFFLE, Access, Node, Recompute, Traits, Union
 from fluvial.plan.views.selects import SelectPlanner
+from fluvial.plan.views.subqueries import SubqueryPlanner
 from fluvial.plan.views.syntax import (
     NotDivisibleError,
     Tree,
-    conjuncts_of,
     describe,
+    parse_expression,
     parse_query,
     print_query,
     reference,
@@ -47,6 +49,11 @@ class QueryPlanner:
 
     builder: Builder
     readables: Mapping[str, Readable]
+
+    @property
+    def subqueries(self) -> SubqueryPlanner:
+        """A planner for the subqueries in a ``FROM``."""
+        return SubqueryPlanner(self)
 
     def with_query(self, name: str, query: Tree) -> "QueryPlanner":
         """Return a planner whose queries can also read another query."""
@@ -86,6 +93,14 @@ class QueryPlanner:
                 self.builder.labels[one.column] = one.name
         return relation
 
+    def _with_common_table(self, entry: Tree) -> "QueryPlanner":
+        if entry["value"]["query_node"]["type"] != "RECURSIVE_CTE_NODE":
+            return self.with_query(entry["key"], _as_query(entry))
+        query = parse_query(f"FROM {quote_name(entry['key'])}") | {"cte_map": {"map": [entry]}}
+        kind = "whole query, because of WITH RECURSIVE" if self._inputs_of(query) else "constant"
+        readable = Readable(partial(self.describe, query), partial(self._plan_whole, query, self.describe(query), kind))
+        return replace(self, readables={**self.readables, entry["key"].lower(): readable})
+
     def _inputs_of(self, query: Tree) -> list[str]:
         return [name for name in tables_in(query) if name in self.readables]
 
@@ -94,13 +109,14 @@ class QueryPlanner:
             raise NotDivisibleError("COLLATE")
         planner = self
         for entry in query["cte_map"]["map"]:
-            planner = planner.with_query(entry["key"], _as_query(entry))
+            planner = planner._with_common_table(entry)
         names = [name for name, _ in described]
         if query["type"] == "SELECT_NODE":
-            source = plan_from(planner, query["from_table"], conjuncts_of(query["where_clause"]))
-            return SelectPlanner(planner, query, names).plan(source)
-        if query.get("setop_type") not in ("UNION", "EXCEPT", "INTERSECT"):
-            raise NotDivisibleError("UNION BY NAME")
+            where = split_condition(query["where_clause"])
+            source = plan_from(planner, query["from_table"], where)
+            return SelectPlanner(planner, query, names).plan(source, where)
+        if query["type"] != "SET_OPERATION_NODE":
+            raise NotDivisibleError("this kind of query")
         outer = parse_query("SELECT * FROM t") | {"modifiers": query["modifiers"]}
         return SelectPlanner(planner, outer, names).plan(planner._plan_set_operation(query, described))
 
@@ -109,8 +125,10 @@ class QueryPlanner:
         fields = tuple(Field(name, builder.new_column(kind, name)) for name, kind in described)
         columns = tuple(one.column for one in fields)
         branches = [self.plan_query(child) for child in query["children"]]
+        if query["setop_type"] == "UNION_BY_NAME":
+            branches = [self._order_by_name(branch, described) for branch in branches]
         inputs = [builder.rename(branch.node, dict(zip(columns, branch.columns, strict=True))) for branch in branches]
-        if query["setop_type"] == "UNION":
+        if query["setop_type"].startswith("UNION"):
             node = _unite(inputs)
             if not query["setop_all"]:
                 node, _ = plan_aggregation(builder, node, [reference(column) for column in columns], [])
@@ -128,6 +146,12 @@ class QueryPlanner:
             accesses=(access,) * len(inputs),
         )
         return Relation(node, fields)
+
+    def _order_by_name(self, branch: Relation, described: Described) -> Relation:
+        own = {one.name.lower(): one.column for one in branch.fields}
+        values = [parse_expression(own.get(name.lower(), f"NULL::{kind}")) for name, kind in described]
+        node, columns = self.builder.compute(branch.node, values)
+        return Relation(node, tuple(Field("", column) for column in columns))
 
     def _plan_whole(self, query: Tree, described: Described, kind: str) -> Relation:
         inputs = {name: self.plan_table(name) for name in self._inputs_of(query)}
@@ -161,8 +185,6 @@ def _with_tables(tables: Mapping[str, str], query: Tree) -> str:
 def _as_query(entry: Tree) -> Tree:
     """Return a common table expression as a query with the same names of columns."""
     query: Tree = entry["value"]["query_node"]
-    if query["type"] == "RECURSIVE_CTE_NODE":
-        raise NotDivisibleError("WITH RECURSIVE")
     if aliases := entry["value"]["aliases"]:
         return parse_query(f"SELECT * FROM ({print_query(query)}) AS renamed({_listed(map(quote_name, aliases))})")
     return query

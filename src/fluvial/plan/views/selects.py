@@ -5,56 +5,53 @@ from dataclasses import replace
 
 from fluvial.plan.views.aggregates import plan_aggregation
 from fluvial.plan.views.builder import columns_of
-from fluvial.plan.views.from_clause import Environment, plan_from, tables_in
-from fluvial.plan.views.joins import plan_subquery
+from fluvial.plan.views.from_clause import Environment
 from fluvial.plan.views.names import Field, Namespace, Relation
 from fluvial.plan.views.nodes import Node
+from fluvial.plan.views.subqueries import SubqueryPlanner
 from fluvial.plan.views.syntax import (
     NotDivisibleError,
     Tree,
     column_of,
     conjuncts_of,
+    fetch_value,
     find,
     integer_of,
     is_aggregate,
     is_subquery,
     is_window,
     parse_expression,
-    parse_query,
     print_expression,
     reference,
-    rewrite,
-    signature,
     substitute,
 )
-from fluvial.plan.views.windows import limit_ranking, plan_limit, plan_windows
+from fluvial.plan.views.windows import plan_limit, plan_windows
 
-# In the tree of a subquery: the number of its plan.
-_PLAN = "plan"
+_ALL_ROWS = 1 << 48
 
 
 class SelectPlanner:
     """Plans one query whose columns have these ``names``."""
 
     def __init__(self, environment: Environment, query: Tree, names: Sequence[str]) -> None:
-        self._environment = environment
         self._builder = environment.builder
         self._query = query
         self._names = names
         self._modifiers = {modifier["type"]: modifier for modifier in query["modifiers"]}
         if len(self._modifiers) < len(query["modifiers"]):
             raise NotDivisibleError("ORDER BY or LIMIT twice")
-        # The rows that each subquery reads, and the conditions that they meet.
-        self._subqueries: list[tuple[Relation, list[Tree]]] = []
+        self._subqueries = SubqueryPlanner(environment)
 
-    def plan(self, source: Relation) -> Relation:
-        """Return the result of the query, whose ``FROM`` gives ``source``."""
+    def plan(self, source: Relation, where: Sequence[Tree] = ()) -> Relation:
+        """Return the result of the query, whose ``FROM`` gives ``source`` and has left the conditions ``where``."""
         query = self._query
-        select, namespace = Namespace(source.fields, self._resolve_subquery).resolve_select(query["select_list"])
+        select, namespace = Namespace(source.fields, self._subqueries.resolve).resolve_select(query["select_list"])
         if len(select) != len(self._names):
             raise NotDivisibleError("an expression gives several columns")
-        node = self._filter(source.node, [namespace.resolve(part) for part in conjuncts_of(query["where_clause"])])
+        node = self._subqueries.filter(source.node, [namespace.resolve(part) for part in where])
         groups = self._resolve_groups(select, namespace)
+        if len(query["group_sets"]) > 1 and not all(map(columns_of, groups)):
+            raise NotDivisibleError("a constant in grouping sets")
         is_grouped = bool(
             groups
             or query["group_sets"]
@@ -73,18 +70,18 @@ class SelectPlanner:
             "orders": self._resolve_orders(select, namespace) if targets or "LIMIT_MODIFIER" in self._modifiers else [],
         }
         if is_grouped:
-            node, columns = self._lift_subqueries(node, [groups, find(clauses, is_aggregate)])
+            node, columns = self._subqueries.lift(node, [groups, find(clauses, is_aggregate)])
             groups, clauses = substitute([groups, clauses], columns)
             node, columns = plan_aggregation(
                 self._builder, node, groups, find(clauses, is_aggregate), query["group_sets"]
             )
             clauses = substitute(clauses, columns)
-            node = self._filter(node, clauses.pop("having"))
-        node, columns = self._lift_subqueries(node, clauses)
+            node = self._subqueries.filter(node, clauses.pop("having"))
+        node, columns = self._subqueries.lift(node, clauses)
         clauses = substitute(clauses, columns)
         node, columns = plan_windows(self._builder, node, find(clauses, is_window))
         clauses = substitute(clauses, columns)
-        return self._plan_output(self._filter(node, clauses["qualify"]), clauses)
+        return self._plan_output(self._subqueries.filter(node, clauses["qualify"]), clauses)
 
     def _plan_output(self, node: Node, clauses: dict[str, list[Tree]]) -> Relation:
         """Compute the columns, and apply ``DISTINCT`` and ``LIMIT``."""
@@ -99,17 +96,16 @@ class SelectPlanner:
         if clauses["distinct_on"]:
             call = parse_expression("row_number() OVER ()") | {"partitions": clauses["distinct_on"], "orders": orders}
             node, _ = plan_windows(self._builder, node, [call])
-            node = self._filter(node, [parse_expression(f"{node.columns[-1]} = 1")])
+            node = self._subqueries.filter(node, [parse_expression(f"{node.columns[-1]} = 1")])
         elif "DISTINCT_MODIFIER" in self._modifiers:
             if not set(columns) <= set(outputs):
                 raise NotDivisibleError("DISTINCT with an order by other columns")
             node, _ = plan_aggregation(self._builder, node, [reference(column) for column in outputs], [])
         if modifier := self._modifiers.get("LIMIT_MODIFIER"):
-            limit = integer_of(modifier["limit"])
-            offset = integer_of(modifier["offset"]) if modifier["offset"] else 0
-            if limit is None or offset is None or modifier["limit_type"] != "ROW_COUNT":
-                raise NotDivisibleError("a LIMIT that is no plain number")
-            node = plan_limit(self._builder, node, orders, limit, offset)
+            if modifier["limit_type"] != "ROW_COUNT":
+                raise NotDivisibleError("a LIMIT in percent")
+            limit = _count_rows(modifier["limit"], _ALL_ROWS)
+            node = plan_limit(self._builder, node, orders, limit, _count_rows(modifier["offset"], 0))
         return Relation(node, tuple(map(Field, self._names, outputs)))
 
     def _resolve_groups(self, select: list[Tree], namespace: Namespace) -> list[Tree]:
@@ -140,49 +136,13 @@ class SelectPlanner:
         by_name = {own.lower(): item for own, item in zip(self._names, select, strict=True)}
         return namespace.aliases.get(name) or by_name.get(name) or namespace.resolve(expression)
 
-    def _filter(self, node: Node, conditions: list[Tree]) -> Node:
-        plain = [condition for condition in conditions if not find(condition, is_subquery)]
-        node = self._builder.filter(limit_ranking(node, plain), plain)
-        for condition in conditions:
-            if condition not in plain:
-                node, columns = self._lift_subqueries(node, condition)
-                node = self._builder.filter(node, [substitute(condition, columns)])
-        return node
 
-    def _resolve_subquery(self, expression: Tree, outer: Namespace) -> Tree:
-        """Plan the rows that a subquery reads, and return a subquery that reads them as ``__input1``."""
-        query = expression["subquery"]["node"]
-        conditions = []
-        try:
-            inner = self._environment.plan_query(query)
-            if not tables_in(query):
-                return expression
-            query = parse_query(f"SELECT {', '.join(inner.columns)} FROM __input1")
-        except NotDivisibleError:  # it names columns of the outer query
-            if query["type"] != "SELECT_NODE" or query["cte_map"]["map"]:
-                raise
-            inner = plan_from(self._environment, query["from_table"])
-            select, namespace = Namespace(inner.fields, outer=outer).resolve_select(query["select_list"])
-            if namespace.aliases and (query["modifiers"] or query["having"] or query["qualify"]):
-                raise
-            query = rewrite(query | {"select_list": [], "from_table": None}, namespace.resolve)
-            query |= {"select_list": select, "from_table": parse_query("FROM __input1")["from_table"]}
-            conditions = conjuncts_of(query["where_clause"])
-        self._subqueries.append((inner, conditions))
-        return expression | {"subquery": expression["subquery"] | {"node": query}, _PLAN: len(self._subqueries) - 1}
-
-    def _lift_subqueries(self, node: Node, tree: object) -> tuple[Node, dict[str, str]]:
-        """Return a node that has a column for each subquery in a tree, and these columns by `signature`."""
-        columns = {}
-        for key, expression in {signature(part): part for part in find(tree, lambda part: _PLAN in part)}.items():
-            if find(expression["child"], lambda part: is_subquery(part) or is_window(part)):
-                raise NotDivisibleError("a subquery or window function before IN")
-            inner, conditions = self._subqueries[expression[_PLAN]]
-            body = expression["subquery"]["node"]
-            is_plain = body == parse_query(f"SELECT {inner.columns[0]} FROM __input1")
-            if expression is tree and expression["comparison_type"] == "COMPARE_EQUAL" and is_plain:
-                # As a whole condition, IN only needs the equal rows: the others decide between false and null.
-                conditions = [parse_expression(f"{print_expression(expression['child'])} = {inner.columns[0]}")]
-            node = plan_subquery(self._builder, node, inner.node, expression, conditions)
-            columns[key] = node.columns[-1]
-        return node, columns
+def _count_rows(expression: Tree | None, default: int) -> int:
+    """Return the value of ``LIMIT`` or ``OFFSET``."""
+    if find(expression, is_subquery):
+        raise NotDivisibleError("a subquery in LIMIT")
+    return (
+        default
+        if expression is None
+        else fetch_value(f"coalesce(CAST({print_expression(expression)} AS BIGINT), {default})")
+    )

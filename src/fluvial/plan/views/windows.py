@@ -56,7 +56,8 @@ def plan_windows(builder: Builder, node: Node, calls: Sequence[Tree]) -> tuple[N
 
 def _plan_window(builder: Builder, node: Node, calls: list[Tree]) -> Recompute:
     parts = [*calls[0]["partitions"], *(order["expression"] for order in calls[0]["orders"])]
-    parts = [part for part in (*parts, *(part for call in calls for part in arguments_of(call))) if columns_of(part)]
+    parts += [part for call in calls for part in (*arguments_of(call), call["filter_expr"]) if part]
+    parts = [part for part in parts if columns_of(part)]
     node, columns = builder.compute(node, parts)
     calls = substitute(calls, dict(zip(map(signature, parts), columns, strict=True)))
     partition = [column for part in calls[0]["partitions"] if (column := column_of(part))]
@@ -169,8 +170,9 @@ def plan_limit(builder: Builder, node: Node, orders: Sequence[Tree], limit: int,
     access = (
         _order_scope(builder, Access(before=WHOLE_SCOPE, after=WHOLE_SCOPE, head=limit + offset), orders) or Access()
     )
+    # Without the table, a name would mean the result's column, in which an enum is a text.
     order_by = "ORDER BY " + ", ".join(
-        print_expression(order["expression"])
+        f"__input0.{print_expression(order['expression'])}"
         + (" DESC" if order["type"] == "DESCENDING" else "")
         + (" NULLS FIRST" if order["null_order"] == "NULLS FIRST" else "")
         for order in (*orders, _BY_ID)

@@ -10,5 +10,5 @@ SELECT meter, n FROM readings UNION ALL SELECT meter, id FROM orders; -- exchang
 SELECT meter FROM readings UNION SELECT meter FROM orders; -- exchange exchange total exchange merge
 SELECT n FROM readings EXCEPT ALL SELECT id FROM orders; -- exchange exchange except
 SELECT meter FROM readings INTERSECT SELECT meter FROM orders; -- exchange exchange intersect
-SELECT max(COLUMNS('power|n')) FROM readings; -- exchange whole
+SELECT max(COLUMNS('power|n')) FROM readings; -- total exchange merge
 WITH RECURSIVE r(i) AS (SELECT max(n) FROM readings UNION ALL SELECT i - 1 FROM r WHERE i > 0) FROM r; -- exchange whole
