@@ -45,7 +45,7 @@ def test_pause_has_the_given_duration(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_kill_sends_sigkill() -> None:
-    code = f"from fluvial import failpoints as f; import os; f.arm(os.environ); f.hit({SINK!r}); print('alive')"
+    code = f"from fluvial.diagnostics import failpoints as f; import os; f.arm(os.environ); f.hit({SINK!r}); print('alive')"
     done = subprocess.run(
         [sys.executable, "-c", code], env={failpoints.VARIABLE: f"{SINK}=kill"}, capture_output=True, timeout=60
     )
