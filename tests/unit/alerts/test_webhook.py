@@ -464,6 +464,7 @@ def test_notifier_stops_although_kafka_is_unreachable(monkeypatch: pytest.Monkey
             await asyncio.Event().wait()
 
         stop = commit
+        _client = SimpleNamespace()
 
     monkeypatch.setattr("fluvial.transport.alert_consumer.AIOKafkaConsumer", lambda **_: Away())
     monkeypatch.setattr("fluvial.transport.alert_consumer.STOP_SECONDS", 0.01)

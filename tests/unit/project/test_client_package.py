@@ -60,7 +60,8 @@ async def test_client_sends_events_alone_and_together_with_fluvial(wheel: Path, 
             packed.extractall(site)
     for name in ("__init__.py", "errors.py", "paths.py"):
         shutil.copy(ROOT / "src" / "fluvial" / name, together / "fluvial")
-    shutil.copytree(ROOT / "src" / "fluvial" / "client", together / "fluvial" / "client")
+    for name in ("client", "_released"):
+        shutil.copytree(ROOT / "src" / "fluvial" / name, together / "fluvial" / name)
     runs = [
         *((python, alone, "fluvial_client/client") for python in pythons()),
         (sys.executable, together, "fluvial/client"),
