@@ -2,7 +2,7 @@
 
 A new file ``cli/<name>.py`` defines a function ``register(app: typer.Typer) -> None`` that adds its commands. Add its
 name to `COMMAND_FILES`, and its commands to `SECTIONS` and `NEEDS`. At the top, these files import only typer and
-`fluvial.cli.console`; commands import everything else when they run, so that ``fluvial --help`` starts quickly.
+modules without dependencies; commands import everything else when they run, so that ``fluvial --help`` starts quickly.
 """
 
 import atexit

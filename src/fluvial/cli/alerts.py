@@ -1,10 +1,13 @@
 """``fluvial alerts``: list alerts, verify them against their rows, deliver them to a webhook."""
 
+import json
+import sys
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from fluvial.cli.options import HttpPortOption
+from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
@@ -52,16 +55,12 @@ def list_(
 
     Example: fluvial alerts list --state firing --from -1d
     """
-    import json
-    import sys
 
     from fluvial.alerts.stored import read_alerts, rules_with_alerts, time_range
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({})
-    declared = {r.name for r in load_catalog(settings).alerts}
+    settings, catalog = settings_and_catalog()
+    declared = {r.name for r in catalog.alerts}
     with connected(settings.cassandra, "read") as session:
         keyspace = settings.cassandra.keyspace
         wanted = rules or sorted(declared | set(rules_with_alerts(session, keyspace)))
@@ -96,16 +95,12 @@ def check(
     Example: fluvial alerts check --from 2026-03-01 --to 2026-03-08
     """
     import asyncio
-    import json
 
     from fluvial.alerts.check import WrongAlert, check_alerts, request_corrections
     from fluvial.alerts.stored import time_range
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({})
-    catalog = load_catalog(settings)
+    settings, catalog = settings_and_catalog()
     differs, corrections = False, list[WrongAlert]()
     with connected(settings.cassandra, "read") as session:
         for found in check_alerts(session, settings.cassandra.keyspace, catalog, rules or (), time_range(since, until)):
@@ -143,7 +138,6 @@ def notify(
 
     Example: fluvial alerts notify --url https://example.org/alerts
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.lifecycle import run_service
     from fluvial.run.notifier import run_notifier
 

@@ -1,11 +1,14 @@
 """``fluvial archive``: copy topics to Parquet files."""
 
+import time
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.cli.console import columns, progress
 from fluvial.cli.options import PartitionsOption, archive_place, partition_range, warn_without_effect
+from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
     from fluvial.archive.iceberg import IcebergTables
@@ -86,13 +89,10 @@ def archive(
     Example: fluvial archive iot.readings social.posts --to /srv/archive
     """
     import asyncio
-    import time
 
     from fluvial.archive.archiver import Archiver, FileRolling
     from fluvial.archive.locations import storage_at
     from fluvial.archive.microseconds import convert_to_microseconds
-    from fluvial.cli.console import columns, progress
-    from fluvial.cli.settings import settings_for
     from fluvial.diagnostics.progress import ProgressStep
     from fluvial.run.lifecycle import stop_on_signal
     from fluvial.transport.gaps import AcceptedGaps
@@ -190,7 +190,6 @@ def _verify(kafka: "KafkaSettings", topics: list[str], place: str, partitions: r
 
     from fluvial.archive.comparing import compare_with_log
     from fluvial.archive.storage import ArchiveError
-    from fluvial.cli.console import columns, progress
 
     with progress() as report:
         found = asyncio.run(compare_with_log(kafka, topics, place, report, partitions))

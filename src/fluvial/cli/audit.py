@@ -8,14 +8,16 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from fluvial.cli.console import columns, progress
+from fluvial.cli.console import columns, print_error, progress
 from fluvial.cli.copy_audit_view import format_copies
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
+from fluvial.cli.settings import settings_and_catalog, settings_for
+from fluvial.errors import FluvialError
 from fluvial.log.versions import generation_of, offset_of
-from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
-    from fluvial.verify.audit.auditor import Audit, AuditedRows, RowAuditOptions
+    from fluvial.verify.audit.auditor import Audit, AuditedRows
     from fluvial.verify.audit.ledger import LedgerLine
     from fluvial.verify.oracle.comparison import RowDifference
 
@@ -23,6 +25,7 @@ WRONG, UNKNOWN = 1, 2
 SINK_SECONDS = 30.0
 DIFFERENCES = 20
 Level = Literal["ONE", "LOCAL_ONE", "TWO", "QUORUM", "LOCAL_QUORUM", "EACH_QUORUM", "ALL"]
+ByPartitionOption = Annotated[bool, typer.Option("--by-partition", help="Show one line per partition instead of sums.")]
 
 OUTCOMES = ("records", "ticks", "aggregated", "duplicates", "late", "dead_lettered")
 # Rows that cannot be compared, by outcome, with the reason.
@@ -41,7 +44,6 @@ UNCHECKED_OUTCOMES = {
     "erased": "deleted by `fluvial erase`",
 }
 
-COLUMNS = ("records", "ticks", "aggregated", "duplicates", "late", "dead_lettered")
 OPTIONAL_COLUMNS = (
     "filtered",
     "unmatched",
@@ -83,9 +85,7 @@ def audit(
     limit: Annotated[
         int, typer.Option(min=0, help="The maximum number of differences to show per table.")
     ] = DIFFERENCES,
-    by_partition: Annotated[
-        bool, typer.Option("--by-partition", help="Show one line per partition instead of sums.")
-    ] = False,
+    by_partition: ByPartitionOption = False,
     fmt: Annotated[Literal["table", "json"], typer.Option("--format", help="json is one document.")] = "table",
     partitions: PartitionsOption = None,
 ) -> None:
@@ -98,11 +98,10 @@ def audit(
 
     Example: fluvial audit sensor_minute --recompute --sample 100
     """
-    from fluvial.cli.console import print_error
-    from fluvial.cli.settings import settings_for
-    from fluvial.errors import FluvialError
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.verify.audit.auditor import Auditor
+    from fluvial.verify.audit.auditor import Auditor, RowAuditOptions
+    from fluvial.verify.audit.log import RowSelection
+    from fluvial.verify.oracle.recompute import WindowStarts
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
     given = [name for name, value in only.items() if value is not None] + ["--replicas"] * replicas
@@ -117,8 +116,12 @@ def audit(
         raise typer.BadParameter("--replicas cannot be combined with --consistency: each node is read separately")
     try:
         settings = settings_for({"cassandra.read_consistency": consistency})
+        now = datetime.now(UTC)
+        starts = WindowStarts(
+            *(None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))
+        )
         level = settings.cassandra.read_consistency
-        rows = _row_options(sample, seed, (start, end), level, replicas, limit, wait) if recompute else None
+        rows = RowAuditOptions(RowSelection(sample, seed, starts), level, replicas, limit, wait) if recompute else None
         with progress() as report:
             found = Auditor(
                 settings, load_catalog(settings), pipeline or [], report, partition_range(partitions)
@@ -129,26 +132,6 @@ def audit(
     typer.echo(_audit_as_json(found) if fmt == "json" else _audit_as_text(found, by_partition=by_partition))
     if not found.ok:
         raise typer.Exit(WRONG)
-
-
-def _row_options(
-    sample: int | None,
-    seed: int,
-    bounds: tuple[str | None, str | None],
-    consistency: str,
-    replicas: bool,
-    limit: int,
-    wait: float,
-) -> "RowAuditOptions":
-
-    from fluvial.parsing.timestamps import parse_time
-    from fluvial.verify.audit.auditor import RowAuditOptions
-    from fluvial.verify.audit.log import RowSelection
-    from fluvial.verify.oracle.recompute import WindowStarts
-
-    now = datetime.now(UTC)
-    begin, end = (None if text is None else ms_from_datetime(parse_time(text, now)) for text in bounds)
-    return RowAuditOptions(RowSelection(sample, seed, WindowStarts(begin, end)), consistency, replicas, limit, wait)
 
 
 def _audit_as_text(audit: "Audit", *, by_partition: bool) -> str:
@@ -289,11 +272,9 @@ def _notes(audit: "Audit") -> Iterator[str]:
     empty = sum(line.ledger is None for line in audit.lines)
     if empty:
         yield f"{empty} partitions have no checkpoint yet."
-    notes: dict[str, list[str]] = {}
-    for line in audit.lines:
-        for note in line.notes if line.ledger else ():
-            notes.setdefault(f"{line.topic}[{line.partition}]: {note}", []).append(line.pipeline)
-    yield from notes
+    yield from dict.fromkeys(
+        f"{line.topic}[{line.partition}]: {note}" for line in audit.lines if line.ledger for note in line.notes
+    )
     for t in audit.tables:
         for outcome, meaning in UNCHECKED_OUTCOMES.items():
             if n := t.outcomes.get(outcome, 0):  # type: ignore[call-overload]
@@ -355,9 +336,7 @@ def ledger(
     fmt: Annotated[
         Literal["table", "json"], typer.Option("--format", help="json is one object per pipeline and partition.")
     ] = "table",
-    by_partition: Annotated[
-        bool, typer.Option("--by-partition", help="Show one line per partition instead of sums.")
-    ] = False,
+    by_partition: ByPartitionOption = False,
 ) -> None:
     """Count aggregated, late, duplicate and rejected records.
 
@@ -373,12 +352,10 @@ def ledger(
 
     Example: fluvial ledger --by-partition
     """
-    from fluvial.cli.settings import settings_for
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.verify.audit.ledger import read_ledger
 
-    settings = settings_for({})
-    lines = read_ledger(settings, load_catalog(settings))
+    settings, catalog = settings_and_catalog()
+    lines = read_ledger(settings, catalog)
     if fmt == "json":
         for line in lines:
             typer.echo(json.dumps(asdict(line) | {"adds_up": line.adds_up}))
@@ -393,7 +370,7 @@ def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
 
     rows: dict[tuple[str, str], list[int]] = {}
     wrong: set[tuple[str, str]] = set()
-    shown = (*COLUMNS, *(name for name in OPTIONAL_COLUMNS if any(getattr(line, name) for line in lines)))
+    shown = (*OUTCOMES, *(name for name in OPTIONAL_COLUMNS if any(getattr(line, name) for line in lines)))
     for line in lines:
         name = line.pipeline, line.topic + (f"[{line.partition}]" if by_partition else "")
         row = rows.setdefault(name, [0] * (len(shown) + 1))

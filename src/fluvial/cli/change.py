@@ -1,10 +1,14 @@
 """``fluvial plan`` and ``fluvial apply``: change the pipelines of a deployment."""
 
+import json
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive
+from fluvial.cli.console import print_error, progress
+from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, names
+from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
     from fluvial.correct.rebuild.plan import ChangePlan, PlanOptions
@@ -60,12 +64,10 @@ def plan(
     Example: fluvial plan
     Example: fluvial plan --archive /srv/archive
     """
-    import json
-    from dataclasses import asdict
 
     from fluvial.correct.rebuild.plan import PlanOptions
 
-    _, _, changes = _plan(archive, PlanOptions(incomplete, _names(rebuild), drop_removed, keep_copies=keep_copies))
+    _, _, changes = _plan(archive, PlanOptions(incomplete, names(rebuild), drop_removed, keep_copies=keep_copies))
     if output == "json":
         shown = {
             "changes": [asdict(c) for c in changes.changes],
@@ -106,12 +108,11 @@ def apply(
     Example: fluvial apply
     Example: fluvial apply --rebuild sensor_hour --archive /srv/archive
     """
-    from fluvial.cli.console import print_error, progress
     from fluvial.correct.rebuild import UnfinishedError
     from fluvial.correct.rebuild.plan import PlanOptions
     from fluvial.run.applying import Application
 
-    options = PlanOptions(incomplete, _names(rebuild), drop_removed, waits=wait, keep_copies=keep_copies)
+    options = PlanOptions(incomplete, names(rebuild), drop_removed, waits=wait, keep_copies=keep_copies)
     settings, catalog, changes = _plan(archive, options)
     _print_plan(changes)
     if changes.has_losses and not yes:
@@ -133,14 +134,7 @@ def apply(
         typer.echo("Workers with these declarations now compute the changes. Run `fluvial apply` again to finish them.")
 
 
-def _names(text: str) -> tuple[str, ...]:
-    return tuple(name.strip() for name in text.split(",") if name.strip())
-
-
 def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, ChangePlan]":
-    from dataclasses import replace
-
-    from fluvial.cli.settings import settings_for
     from fluvial.correct.rebuild.plan import plan_changes
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.admin import KafkaAdmin

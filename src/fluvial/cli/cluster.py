@@ -1,11 +1,15 @@
 """``fluvial up``, ``down``, ``status`` and ``doctor``: run servers on this machine, and examine any."""
 
+import json
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from fluvial.cli.console import progress
 from fluvial.cli.options import TextOrJsonOption
+from fluvial.cli.settings import settings_for
+from fluvial.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
     from fluvial.cluster import LocalCluster
@@ -50,7 +54,6 @@ def up(
 
     Example: fluvial up --brokers 3 --nodes 3
     """
-    from dataclasses import replace
 
     from fluvial.cluster import ClusterSpec, LocalCluster
     from fluvial.settings import cluster_dir
@@ -104,7 +107,6 @@ def status(
 
     Example: fluvial status
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.cli.status_view import repairs_of, status_as_json, status_as_text
     from fluvial.cluster import LocalCluster
     from fluvial.monitoring.servers import read_status
@@ -156,8 +158,6 @@ def _stay(cluster: "LocalCluster") -> None:
     import signal
     import threading
 
-    from fluvial.errors import ClusterError
-
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, lambda *_: stop.set())
@@ -183,8 +183,6 @@ def doctor(
 
     Example: fluvial doctor
     """
-    from fluvial.cli.settings import settings_for
-    from fluvial.errors import SettingsError
     from fluvial.monitoring.doctor import Advice, examine
     from fluvial.settings import cluster_dir
 
@@ -202,9 +200,6 @@ def doctor(
 
 
 def _print(found: "list[Advice]", output: str) -> None:
-    import json
-    from dataclasses import asdict
-
     if output == "json":
         typer.echo(json.dumps([asdict(a) for a in found], indent=2))
         return

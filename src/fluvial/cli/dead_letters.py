@@ -8,7 +8,8 @@ import typer
 
 from fluvial.cli.console import columns
 from fluvial.cli.options import YesOption
-from fluvial.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime
+from fluvial.cli.settings import settings_for
+from fluvial.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -254,7 +255,6 @@ def discard(
 
 def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":
     from fluvial.avro.registry import Registry
-    from fluvial.cli.settings import settings_for
     from fluvial.dead_letters.letters import DeadLetterLog
 
     settings = settings_for({})
@@ -293,9 +293,7 @@ def _filter(
     partitions: list[int] | None,
     at: list[str] | None,
 ) -> "DeadLetterFilter":
-
     from fluvial.dead_letters.letters import DeadLetterError, DeadLetterFilter, parse_at
-    from fluvial.parsing.timestamps import parse_time
 
     now = datetime.now(UTC)
     if at and len(topics or []) != 1:

@@ -12,6 +12,8 @@ from typing import Annotated
 
 import typer
 
+from fluvial.cli.console import progress
+
 FOLDER = Path(".fluvial") / "demo"
 IMAGE = Path(".fluvial") / "demo-data" / "sensors.png"
 KEYS = Path(".fluvial") / "demo-data" / "pseudonyms.keys"
@@ -48,7 +50,6 @@ def demo(
 
     Example: fluvial demo --keep
     """
-    from fluvial.cli.console import progress
     from fluvial.cluster.artifacts import wikipedia_edits
     from fluvial.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
 

@@ -4,7 +4,9 @@ from typing import Annotated
 
 import typer
 
+from fluvial.cli.console import columns, progress
 from fluvial.cli.options import YesOption, existing_archive
+from fluvial.cli.settings import settings_and_catalog
 
 
 def register(app: typer.Typer) -> None:
@@ -34,15 +36,12 @@ def erase(
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
     Example: fluvial erase --sensor plant-7/boiler --yes
     """
-    from fluvial.cli.console import columns, progress
-    from fluvial.cli.settings import settings_for
     from fluvial.correct.erase import Erasure
-    from fluvial.stream_apps.loading import load_catalog
 
     name, value = _chosen(author, sensor, key)
-    settings = settings_for({})
+    settings, catalog = settings_and_catalog()
     with progress() as report:
-        erasure = Erasure(settings, load_catalog(settings), name, value, archive or ())
+        erasure = Erasure(settings, catalog, name, value, archive or ())
         found = erasure.find(report)
     if found:
         typer.echo(columns(("PLACE", "STORED", "COUNT"), [(f.place, f.what, f"{f.count:,}") for f in found]))

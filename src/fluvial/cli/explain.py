@@ -1,10 +1,12 @@
 """``fluvial explain``: the graph of topics, pipelines and tables."""
 
+import json
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from fluvial.cli.options import TextOrJsonOption
+from fluvial.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
     from fluvial.declare.topics import Topic
@@ -31,7 +33,6 @@ def explain(
 
     Example: fluvial explain sensor_hour
     """
-    import json
 
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
@@ -140,8 +141,6 @@ def _topic_lines(topic: dict[str, Any]) -> list[str]:
 
 
 def _source_lines(source: dict[str, Any]) -> list[str]:
-    from fluvial.output.text_tables import aligned_lines
-
     facts = {
         "copy of": f"{source['topic']}, {source['format']}",
         "where": ", ".join(f"{path} = {value!r}" for path, value in source["where"].items()),
@@ -153,8 +152,6 @@ def _source_lines(source: dict[str, Any]) -> list[str]:
 
 
 def _reader_lines(readers: list[dict[str, Any]]) -> list[str]:
-    from fluvial.output.text_tables import aligned_lines
-
     lines = []
     for reader in readers:
         is_last = reader is readers[-1]

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from fluvial.cli.console import file_progress
-from fluvial.cli.options import any_path, directory, warn_without_effect
+from fluvial.cli.options import ConstantsOption, any_path, directory, warn_without_effect
 
 if TYPE_CHECKING:
     from fluvial.producers.event_topics import EventTopic
@@ -45,9 +45,7 @@ def import_(
             help="Fill a field from a column; can be repeated. Also a path a.b.0, joined columns A,B, and @file, @folder, @row.",
         ),
     ] = None,
-    constants: Annotated[
-        list[str] | None, typer.Option("--constant", metavar="FIELD=VALUE", help="Fill a field with a constant.")
-    ] = None,
+    constants: ConstantsOption = None,
     melt: Annotated[
         list[str] | None,
         typer.Option(
@@ -164,13 +162,14 @@ def import_(
     --melt ambient_temperature,wind_speed --complete
     """
     import asyncio
-    from dataclasses import replace
 
     from fluvial.cli.import_view import late_event_lines
     from fluvial.producers.convert.time_formats import check_format
     from fluvial.producers.convert.times import TimeRules
+    from fluvial.producers.convert.values import DEFAULT_NULLS
     from fluvial.producers.event_topics import completing_pipelines, event_topic
     from fluvial.producers.files.formats import ReadOptions, open_sources
+    from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.input_files import input_files
     from fluvial.producers.files.source_files import ImportFileError
     from fluvial.producers.files.text_files import check_encoding
@@ -188,9 +187,12 @@ def import_(
     catalog = load_catalog(settings)
     into = event_topic(catalog, topic, event, key)
     completing = completing_pipelines(catalog, into) if complete else ()
-    request = _request(maps or [], constants or [], hashes or [], melt or [], null)
-    request = replace(
-        request,
+    request = ImportRequest(
+        columns=parse_pairs("--map", maps or ()),
+        constants=parse_pairs("--constant", constants or ()),
+        hashes={f: tuple(columns.split(",")) for f, columns in parse_pairs("--hash", hashes or ()).items()},
+        melt=tuple(melt or ()),
+        nulls=DEFAULT_NULLS if null is None else tuple(null),
         times=TimeRules(
             None if timezone is None else parse_zone_option(timezone), time_unit, check_format(time_format)
         ),
@@ -286,25 +288,6 @@ def _given_options(context: typer.Context) -> Iterator[str]:
             continue
         for text in map(str, value if isinstance(value, list | tuple) else [value]):
             yield from (f"{name}={text}",) if text.startswith("-") else (name, text)
-
-
-def _request(
-    maps: Sequence[str],
-    constants: Sequence[str],
-    hashes: Sequence[str],
-    melt: Sequence[str],
-    null: Sequence[str] | None,
-) -> "ImportRequest":
-    from fluvial.producers.convert.values import DEFAULT_NULLS
-    from fluvial.producers.files.import_plan import ImportRequest
-
-    return ImportRequest(
-        columns=parse_pairs("--map", maps),
-        constants=parse_pairs("--constant", constants),
-        hashes={f: tuple(columns.split(",")) for f, columns in parse_pairs("--hash", hashes).items()},
-        melt=tuple(melt),
-        nulls=DEFAULT_NULLS if null is None else tuple(null),
-    )
 
 
 def parse_pairs(option: str, texts: Sequence[str]) -> dict[str, str]:

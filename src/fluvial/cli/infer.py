@@ -6,6 +6,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fluvial.cli.settings import settings_for
+
 if TYPE_CHECKING:
     from fluvial.producers.external.inference import Suggestion
 
@@ -32,7 +34,6 @@ def infer(
     import asyncio
 
     from fluvial.avro.registry import Registry
-    from fluvial.cli.settings import settings_for
     from fluvial.producers.external.conversion import record_format
     from fluvial.producers.external.inference import suggest
     from fluvial.producers.external.sampling import detect_format, read_cleanup_policy, read_sample

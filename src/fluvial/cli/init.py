@@ -1,5 +1,7 @@
 """``fluvial init`` and ``fluvial compile``: prepare the servers and this machine."""
 
+import json
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
@@ -85,7 +87,7 @@ def init(
     report = provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, catalog)
     created = _create_rights(settings, needed) if needed else ""
     if output == "json":
-        _print_json(report)
+        typer.echo(json.dumps([asdict(f) for f in report.findings], indent=2))
     else:
         _print_text(report, quiet)
         if created:
@@ -95,9 +97,6 @@ def init(
 
 
 def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", output: str) -> None:
-    import json
-    from dataclasses import asdict
-
     from fluvial.provision.rights import commands
 
     if output == "json":
@@ -111,7 +110,6 @@ def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]
 
 
 def _create_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]") -> str:
-
     from fluvial.cassandra import connected
     from fluvial.provision.rights import create_acls, grant_permissions
     from fluvial.transport.admin import admin_client
@@ -120,13 +118,6 @@ def _create_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]
     with connected(settings.cassandra, "write") as session:
         grants = grant_permissions(session, settings.cassandra.keyspace, needed)
     return f"{acls} Kafka ACLs and {grants} Cassandra permissions are in place."
-
-
-def _print_json(report: "ProvisioningReport") -> None:
-    import json
-    from dataclasses import asdict
-
-    typer.echo(json.dumps([asdict(f) for f in report.findings], indent=2))
 
 
 def _print_text(report: "ProvisioningReport", quiet: bool) -> None:

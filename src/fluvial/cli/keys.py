@@ -1,12 +1,15 @@
 """``fluvial keys``: API keys for gateways and for the API."""
 
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-if TYPE_CHECKING:
-    from datetime import datetime
+from fluvial.cli.console import columns
+from fluvial.cli.settings import settings_for
+from fluvial.parsing.timestamps import TimeFormatError, iso, parse_duration_ms, parse_time
 
+if TYPE_CHECKING:
     from fluvial.settings import Settings
     from fluvial.web.keys import KeyFile, StoredKey
 
@@ -43,8 +46,6 @@ def add(
     Example: fluvial keys add analysts --read all
     Example: fluvial keys add visitors --read sensor_hour --expires 90d
     """
-    from fluvial.cli.settings import settings_for
-    from fluvial.parsing.timestamps import iso
 
     until = _expiry(expires) if expires else None
     settings = settings_for({})
@@ -65,10 +66,6 @@ def add(
 
 
 def _expiry(text: str) -> "datetime":
-    from datetime import UTC, datetime, timedelta
-
-    from fluvial.parsing.timestamps import TimeFormatError, parse_duration_ms, parse_time
-
     now = datetime.now(UTC)
     try:
         return now + timedelta(milliseconds=parse_duration_ms(text))
@@ -81,7 +78,6 @@ def list_() -> None:
 
     Example: fluvial keys list
     """
-    from fluvial.cli.console import columns
 
     stored = _file().all()
     if not stored:
@@ -116,7 +112,6 @@ def revoke(name: Annotated[str, typer.Argument(help="The key's name or id.")]) -
 
 
 def _file(settings: "Settings | None" = None) -> "KeyFile":
-    from fluvial.cli.settings import settings_for
     from fluvial.web.keys import KeyFile
 
     return KeyFile((settings or settings_for({})).gateway.keys_file)

@@ -1,12 +1,15 @@
 """``fluvial lookups``: store and show the versions of lookup tables."""
 
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from fluvial.cli.options import any_path
+from fluvial.cli.options import ConstantsOption, any_path
+from fluvial.cli.settings import settings_and_catalog
+from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -49,9 +52,7 @@ def load(
         list[str] | None,
         typer.Option("--map", metavar="FIELD=COLUMN", help="Fill a field from a column of another name."),
     ] = None,
-    constants: Annotated[
-        list[str] | None, typer.Option("--constant", metavar="FIELD=VALUE", help="Fill a field with a constant.")
-    ] = None,
+    constants: ConstantsOption = None,
     timezone: Annotated[
         str | None, typer.Option(help="Time zone of the file's times, e.g. Europe/Berlin or UTC.")
     ] = None,
@@ -178,7 +179,6 @@ def show(
     """
     from fluvial.declare.lookups import DELETED
     from fluvial.lookups.versions import effective_versions, valid_at
-    from fluvial.parsing.timestamps import iso_from_ms
 
     time_ms = _milliseconds(at)
     settings, catalog, lookup = _find(name)
@@ -214,20 +214,13 @@ def history(
 
 
 def _find(name: str) -> "tuple[Settings, Catalog, Lookup]":
-    from fluvial.cli.settings import settings_for
     from fluvial.lookups import find_lookup
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({})
-    catalog = load_catalog(settings)
+    settings, catalog = settings_and_catalog()
     return settings, catalog, find_lookup(catalog, name)
 
 
 def _milliseconds(text: str) -> int:
-    from datetime import UTC, datetime
-
-    from fluvial.parsing.timestamps import ms_from_datetime, parse_time
-
     return ms_from_datetime(parse_time(text, datetime.now(UTC)))
 
 

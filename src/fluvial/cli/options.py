@@ -149,6 +149,9 @@ FromOption = Annotated[
     typer.Option("--from", help="Start of the time range: 2026-03-01T12:00:00Z, 2026-03-01, now, or -1h, -7d."),
 ]
 HttpPortOption = Annotated[int | None, typer.Option(help="Serve /metrics, /healthz and /readyz on this port.")]
+ConstantsOption = Annotated[
+    list[str] | None, typer.Option("--constant", metavar="FIELD=VALUE", help="Fill a field with a constant.")
+]
 YesOption = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 TextOrJsonOption = Annotated[Literal["text", "json"], typer.Option("--format", help="Output format.")]
 ToOption = Annotated[str | None, typer.Option("--to", help="End of the time range, exclusive. [default: now]")]

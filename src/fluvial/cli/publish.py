@@ -1,5 +1,8 @@
 """Commands that publish events: ``fluvial simulate``, ``push`` and ``feed``."""
 
+import json
+import sys
+import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -7,6 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from fluvial.cli.options import HttpPortOption, any_path, existing_file
+from fluvial.cli.settings import settings_for
+from fluvial.errors import SettingsError
 
 if TYPE_CHECKING:
     from collections import Counter
@@ -56,8 +61,6 @@ def simulate(
     Example: fluvial simulate sensors --rate 5000 --keys 200 --disorder 10 --duplicates 0.01
     """
     import asyncio
-    import sys
-    import time
 
     from fluvial.producers.simulation import SimulationRequest, plan_simulation
     from fluvial.run.simulation import simulate as run
@@ -91,7 +94,6 @@ def _instant(text: str) -> int:
 
 def _reporter() -> Callable[["SimulationProgress"], None]:
     """Return a function that shows progress on stderr: an updated line on a terminal, otherwise one per ten seconds."""
-    import sys
 
     terminal = sys.stderr.isatty()
     every = REPORT_SECONDS if terminal else 10 * REPORT_SECONDS
@@ -143,10 +145,8 @@ def push(
 
     Example: fluvial push iot.readings < readings.ndjson
     """
-    import sys
     from contextlib import closing
 
-    from fluvial.cli.settings import settings_for
     from fluvial.client import Client
     from fluvial.stream_apps.loading import load_catalog
 
@@ -208,8 +208,6 @@ def _explain_waiting(client: "Client", urls: list[str], buffer: Path) -> None:
 def _context(ca: Path | None, cert: Path | None) -> "SSLContext":
     import ssl
 
-    from fluvial.errors import SettingsError
-
     try:
         context = ssl.create_default_context(cafile=ca)
         if cert is not None:
@@ -252,8 +250,6 @@ def _read_lines(stream: int) -> "Iterator[tuple[list[bytes], bool]]":
 
 
 def _parse_event(line: bytes) -> dict[str, object]:
-    import json
-
     try:
         event = json.loads(line, parse_constant=_reject_constant)
     except RecursionError:
@@ -301,7 +297,6 @@ def feed(
     """
     import asyncio
 
-    from fluvial.cli.settings import settings_for
     from fluvial.run.feed import run_feed, source_of
     from fluvial.stream_apps.loading import load_catalog
 
@@ -315,9 +310,6 @@ def feed(
 
 
 def _progress() -> "Callable[[Counter[str]], None]":
-    import sys
-    import time
-
     started = last = time.monotonic()
 
     def report(counts: "Counter[str]") -> None:

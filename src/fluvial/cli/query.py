@@ -1,5 +1,8 @@
 """Commands that read results: ``fluvial query``, ``plot``, ``tables`` and ``series``."""
 
+import sys
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -29,6 +32,7 @@ from fluvial.cli.options import (
     warn_without_effect,
     with_table_zone,
 )
+from fluvial.cli.settings import query_settings, settings_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -102,9 +106,6 @@ def query(
 
     Example: fluvial query sensor_minute sensor-0001 temperature --from -1h --plot
     """
-    import sys
-
-    from fluvial.cli.settings import query_settings
 
     settings = query_settings()
     cassandra = settings.cassandra
@@ -134,7 +135,6 @@ def query(
 
 def report_expired_rows(settings: "Settings", query: "Query") -> None:
     """Print on stderr where rows are that the table no longer has."""
-    from datetime import UTC, datetime, timedelta
 
     from fluvial.query import iso
     from fluvial.stream_apps.loading import load_catalog
@@ -194,9 +194,6 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
 
 
 def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool, output: Path | None) -> "Query":
-    import sys
-    from datetime import UTC, datetime
-
     import pyarrow as pa
 
     from fluvial.cassandra import connected
@@ -252,7 +249,6 @@ def _read_batches(
 
 def write_stream(batches: "Iterator[pa.RecordBatch]", schema: "pa.Schema", fmt: Format, output: Path | None) -> int:
     """Write rows to a file or to stdout as they arrive, in any format except ``table``; return their number."""
-    import sys
 
     from fluvial.output.tabular import atomic_file, write_batches
 
@@ -294,10 +290,8 @@ def plot(
 
     Example: fluvial plot sensor_minute s1 temperature --key s2,temperature --from -6h --output day.png
     """
-    from datetime import UTC, datetime
 
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
 
     request = QueryRequest(
         *("plot", table, tuple(key or ()), tuple(keys or ()), start, end, latest, names(columns)),
@@ -357,7 +351,6 @@ def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", outp
 
 def _with_band(request: QueryRequest) -> QueryRequest:
     """Return the request for all columns, which the band and the early rows need."""
-    from dataclasses import replace
 
     return replace(request, columns=())
 
@@ -408,7 +401,6 @@ def tables(fmt: ListFormatOption = "table") -> None:
     Example: fluvial tables
     """
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
     from fluvial.query import describe_tables
 
     cassandra = settings_for({}).cassandra
@@ -445,7 +437,6 @@ def series(
     Example: fluvial series sensor_minute sensor-00 --limit 20
     """
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
     from fluvial.query import QueryError, describe_table, describe_tables
     from fluvial.query import series as listed
 
@@ -542,8 +533,6 @@ def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
 
 
 def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table":
-    from datetime import UTC, datetime, timedelta
-
     from fluvial.query import QueryError, TimeRange, describe_table, plan, read, read_latest
 
     shape = describe_table(session, keyspace, "site_day")
@@ -558,8 +547,6 @@ def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table"
 
 
 def _show(found: "pa.Table", fmt: ListFormat) -> None:
-    import sys
-
     from fluvial.output.tabular import write
 
     write(found, fmt, sys.stdout.buffer)

@@ -1,12 +1,15 @@
 """``fluvial replay``, ``fluvial compare`` and ``fluvial promote``."""
 
 import json
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.cli.console import columns, progress
 from fluvial.cli.options import HttpPortOption, YesOption, existing_archive, warn_without_effect
-from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime
+from fluvial.cli.settings import settings_and_catalog, settings_for
+from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
 
 if TYPE_CHECKING:
     from fluvial.correct.replay.plan import ReplayPlan
@@ -77,16 +80,12 @@ def replay(
     Example: fluvial replay sensor_minute --from 2026-03-01 --to 2026-03-02 --dry-run
     """
     import asyncio
-    from datetime import UTC, datetime
 
-    from fluvial.cli.console import progress
-    from fluvial.cli.settings import settings_for
     from fluvial.correct.replay.plan import ReplayRequest
     from fluvial.correct.replay.run import ReplayRun
     from fluvial.diagnostics.progress import ProgressMetrics
     from fluvial.log.replays import ReplayError
     from fluvial.monitoring.health import monitored
-    from fluvial.parsing.timestamps import parse_time
     from fluvial.stream_apps.loading import load_catalog
 
     if start is None and not resume:
@@ -131,8 +130,6 @@ def replay(
 
 
 def _lateness(text: str) -> "Lateness":
-    from fluvial.parsing.timestamps import parse_duration_ms
-
     return "declared" if text == "declared" else "unlimited" if text == "unlimited" else parse_duration_ms(text)
 
 
@@ -210,7 +207,6 @@ def compare(
 
     Example: fluvial compare sensor_minute fixed
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.correct.replay.side_tables import drop_side_table
 
     settings = settings_for({})
@@ -245,14 +241,10 @@ def promote(
     """
     import asyncio
 
-    from fluvial.cli.console import progress
-    from fluvial.cli.settings import settings_for
     from fluvial.correct.replay.promotion import promote_rows, wait_for_table
     from fluvial.correct.replay.side_tables import drop_side_table
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({})
-    catalog = load_catalog(settings)
+    settings, catalog = settings_and_catalog()
     settled = dry_run
     if not dry_run:
         with progress() as report:
@@ -279,11 +271,7 @@ def promote(
 
 
 def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "SideTableComparison":
-    from datetime import UTC, datetime
-
-    from fluvial.cli.settings import settings_for
     from fluvial.correct.replay.side_comparison import compare_side_table
-    from fluvial.parsing.timestamps import parse_time
 
     now = datetime.now(UTC)
     begin, until = (None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))
@@ -291,8 +279,6 @@ def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "S
 
 
 def _show_comparison(found: "SideTableComparison", limit: int) -> None:
-    from fluvial.cli.console import columns
-
     f, name = found.differences, found.table.name
     typer.echo(
         f"{name} and {found.side}, windows from {iso_from_ms(found.span.begin)} to {iso_from_ms(found.span.end)}:"
@@ -324,7 +310,6 @@ def _cell(value: object) -> str:
 
 
 def _as_json(found: "SideTableComparison", limit: int) -> dict[str, object]:
-
     f = found.differences
     differing = [
         {

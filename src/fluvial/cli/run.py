@@ -1,10 +1,16 @@
 """The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``copier``, ``gateway`` and ``api``."""
 
+import json
+import sys
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.cli.console import progress
 from fluvial.cli.options import HttpPortOption
+from fluvial.cli.settings import settings_and_catalog
+from fluvial.parsing.timestamps import iso
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
@@ -51,16 +57,12 @@ def run(
     """
     import asyncio
 
-    from fluvial.cli.console import progress
-    from fluvial.cli.settings import settings_for
     from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.together import run_together, run_until_caught_up
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for({"worker.pipelines": pipelines, "watch.port": http_port})
-    catalog = load_catalog(settings)
+    settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if until_caught_up:
@@ -98,14 +100,12 @@ def worker(
 
     Example: fluvial worker --pipelines sensor_minute,sensor_hour
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.worker import run_worker
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for(
+    settings, catalog = settings_and_catalog(
         {
             "worker.pipelines": pipelines,
             "worker.generation": generation,
@@ -113,7 +113,6 @@ def worker(
             "watch.port": http_port,
         }
     )
-    catalog = load_catalog(settings)
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     run_deployed(settings, catalog, "worker", lambda deployed: run_worker(deployed, catalog, accepted))
@@ -144,13 +143,11 @@ def sink(
 
     Example: fluvial sink --pipelines sensor_minute,sensor_hour
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.deployed import run_deployed
     from fluvial.run.sink import run_sink
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for(
+    settings, catalog = settings_and_catalog(
         {
             "worker.pipelines": pipelines,
             "sink.raw_readings": raw_readings,
@@ -158,7 +155,6 @@ def sink(
             "watch.port": http_port,
         }
     )
-    catalog = load_catalog(settings)
     accepted = AcceptedGaps(from_available or ())
     run_deployed(settings, catalog, "sink", lambda deployed: run_sink(deployed, catalog, accepted))
 
@@ -176,14 +172,12 @@ def ticker(
 
     Example: fluvial ticker --topics iot.readings
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.lifecycle import run_service
     from fluvial.run.ticker import run_ticker
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({"watch.port": http_port})
+    settings, catalog = settings_and_catalog({"watch.port": http_port})
     named = {settings.kafka.topic(t.strip()) for t in topics.split(",")} if topics else None
-    run_service(settings, run_ticker(settings, load_catalog(settings), named))
+    run_service(settings, run_ticker(settings, catalog, named))
 
 
 def copier(
@@ -204,14 +198,11 @@ def copier(
 
     Example: fluvial copier
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.external import run_copier, wait_for_changed_copy
     from fluvial.run.lifecycle import run_service
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for({"worker.pipelines": pipelines, "watch.port": http_port})
-    catalog = load_catalog(settings)
+    settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
     copying = run_copier(settings, catalog, AcceptedGaps(from_available or ()))
     run_service(settings, copying, lambda: wait_for_changed_copy(settings, catalog))
 
@@ -240,12 +231,10 @@ def gateway(
     Example: fluvial gateway --auth none
     Example: fluvial gateway --mqtt-routes zigbee2mqtt --test-message zigbee2mqtt/kitchen < message.json
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.gateway import run_gateway
     from fluvial.run.lifecycle import run_service
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for(
+    settings, catalog = settings_and_catalog(
         {
             "gateway.http_url": http,
             "gateway.grpc_target": grpc,
@@ -253,7 +242,6 @@ def gateway(
             "gateway.mqtt_routes": mqtt_routes,
         }
     )
-    catalog = load_catalog(settings)
     if test_message is not None:
         _test_message(settings, catalog, test_message)
         return
@@ -261,11 +249,6 @@ def gateway(
 
 
 def _test_message(settings: "Settings", catalog: "Catalog", mqtt_topic: str) -> None:
-    import json
-    import sys
-    from dataclasses import replace
-
-    from fluvial.parsing.timestamps import iso
     from fluvial.producers.event_topics import event_topic
     from fluvial.producers.gateway.mqtt_routes import events_of_message
     from fluvial.run.gateway import gateway_routes
@@ -299,17 +282,15 @@ def api(
 
     Example: fluvial api
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.api import run_api
     from fluvial.run.lifecycle import run_service
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
+    settings, catalog = settings_and_catalog({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
     run_service(
         settings,
         run_api(
             settings,
-            load_catalog(settings),
+            catalog,
             ready=lambda: typer.echo(
                 f"Serving {' and '.join(filter(None, [settings.api.url, settings.api.mysql_url]))}"
             ),

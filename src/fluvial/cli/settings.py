@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 if TYPE_CHECKING:
+    from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
 
 
@@ -27,6 +28,14 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
     failpoints.arm(os.environ)
     set_up_logging(settings.log_level, settings.log_format, secrets_of(settings))
     return settings
+
+
+def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Settings, Catalog]":
+    """Return what `settings_for` does, and the declarations that these settings name."""
+    from fluvial.stream_apps.loading import load_catalog
+
+    settings = settings_for(flags or {})
+    return settings, load_catalog(settings)
 
 
 def query_settings() -> "Settings":

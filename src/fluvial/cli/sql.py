@@ -1,5 +1,7 @@
 """``fluvial sql``: one statement, or a prompt."""
 
+import sys
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -8,6 +10,7 @@ import typer
 from fluvial.cli.console import print_error, progress
 from fluvial.cli.options import ZoneOption
 from fluvial.cli.query import Format, FormatOption, OutputOption, check_output, format_of, write_stream
+from fluvial.cli.settings import settings_for
 from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
@@ -44,9 +47,7 @@ def sql(
 
     Example: fluvial sql "SELECT sensor_id, max(max) FROM sensor_hour WHERE window_start > now() - INTERVAL 7 DAY GROUP BY 1"
     """
-    import sys
 
-    from fluvial.cli.settings import settings_for
     from fluvial.output.tabular import BINARY
     from fluvial.sql import Options, StatementError, connect
 
@@ -99,9 +100,7 @@ def print_result(database: "Database", statement: str, options: "Options", fmt: 
     Raises:
         FluvialError: it fails, or has too many rows for an aligned table.
     """
-    import sys
     from contextlib import ExitStack
-    from dataclasses import replace
 
     from fluvial.output.tabular import atomic_file, write
     from fluvial.sql import LimitError
