@@ -62,7 +62,7 @@ class CsvFile:
 
         ``blocks`` returns the text in blocks of a size, if the file itself is not text. ``notes`` are added to the findings.
         """
-        self._file = file
+        self.file = file
         self._path = file.path
         self._blocks = blocks or partial(BlockReader, file, encoding=encoding)
         self._notes = notes
@@ -72,11 +72,6 @@ class CsvFile:
         self._layout = self._read_layout(default_delimiter, delimiter, header_line)
         self._delimiter = self._layout.delimiter
         self._header = list(self._layout.header)
-
-    @property
-    def file(self) -> InputFile:
-        """The file that is read."""
-        return self._file
 
     @property
     def name_rows(self) -> Sequence[Sequence[str]]:
@@ -307,9 +302,7 @@ class CsvFile:
     def _inferred(
         self, head: bytes, final: bool, default: str, delimiter: str | None, header_line: int | None
     ) -> CsvLayout | None:
-        return infer_layout(
-            self._file, head, final=final, default=default, delimiter=delimiter, header_line=header_line
-        )
+        return infer_layout(self.file, head, final=final, default=default, delimiter=delimiter, header_line=header_line)
 
 
 def _is_aligned(sample: bytes) -> bool:

@@ -35,7 +35,7 @@ class ParquetFile:
     """
 
     def __init__(self, file: InputFile) -> None:
-        self._file = file
+        self.file = file
         try:
             with _open_parquet(file) as parquet:
                 self._schema = parquet.schema_arrow
@@ -45,11 +45,6 @@ class ParquetFile:
                 f"{file.path} is not a Parquet file: {e}", hint="set --format if it has another format"
             ) from None
         self._columns = dict(_leaves(self._schema))
-
-    @property
-    def file(self) -> InputFile:
-        """The file that is read."""
-        return self._file
 
     def missing(self, columns: Sequence[str]) -> list[str]:
         """Return the columns that the schema does not have."""
@@ -99,9 +94,9 @@ class ParquetFile:
         columns = [c for c in columns if c in self._columns]
         melted = [part for m in melted for part in self._expanded(m)]
         names = list(dict.fromkeys([*columns, *(m.column for m in melted)]))
-        size, row = self._file.size, 0
+        size, row = self.file.size, 0
         try:
-            with _open_parquet(self._file) as file:
+            with _open_parquet(self.file) as file:
                 for batch in file.iter_batches(BATCH_ROWS, columns=self._tops(names)):
                     row += len(batch)
                     yield _chunk(batch, row, columns, melted, size * row // max(self._rows, 1))
@@ -119,7 +114,7 @@ class ParquetFile:
         if not columns:
             return {}
         try:
-            with _open_parquet(self._file) as file:
+            with _open_parquet(self.file) as file:
                 batch = next(file.iter_batches(SAMPLE_ROWS, columns=self._tops(columns)), None)
         except (pa.ArrowInvalid, pa.ArrowException, OSError):
             return {}

@@ -74,17 +74,12 @@ class RecordFile:
         self, file: InputFile, read: ReadRecords, notes: Sequence[str] = (), exploded: Sequence[str] = ()
     ) -> None:
         """``notes`` are the findings. ``exploded`` has the values of --explode, outer lists first."""
-        self._file = file
+        self.file = file
         self._read = read
         self._notes = tuple(notes)
         self._exploded = exploded
         self._resolved: dict[str, Steps] = {}
         self._available: list[str] | None = None
-
-    @property
-    def file(self) -> InputFile:
-        """The file that is read."""
-        return self._file
 
     def missing(self, columns: Sequence[str]) -> list[str]:
         """Return the columns that no record has. Reads until all columns have been found."""

@@ -11,7 +11,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-import cramjam
 import numpy as np
 import pyarrow as pa
 from starlette.requests import ClientDisconnect, Request
@@ -105,7 +104,7 @@ def decompress_body(body: bytes, encoding: str, limit: int) -> bytes:
                     out = stream.read(limit + 1)
             case other:
                 raise UnknownFormatError("invalid", f"unknown Content-Encoding {other}", hint="use gzip or zstd")
-    except (OSError, zlib.error, EOFError, cramjam.DecompressionError) as e:
+    except (OSError, zlib.error, EOFError) as e:
         raise BatchRejectedError(
             "invalid", f"the body is not valid {encoding}: {e}", hint="compress it again"
         ) from None
@@ -319,11 +318,9 @@ def _load_cbor_pack(body: bytes) -> Any:
 
 def _parse_avro(body: bytes) -> ParsedBody:
     """One event in Confluent framing or as an Avro single object, or several with 4-byte big-endian length prefixes."""
-    if body[:1] == b"\0" and len(body) >= 5 and not _length_prefixed_parts(body):
-        return _parse_payloads([body])
-    if body[:2] == SINGLE_OBJECT:
-        return _parse_payloads([body])
     parts = _length_prefixed_parts(body)
+    if body[:2] == SINGLE_OBJECT or (body[:1] == b"\0" and len(body) >= 5 and not parts):
+        return _parse_payloads([body])
     if not parts:
         raise BatchRejectedError(
             "invalid",

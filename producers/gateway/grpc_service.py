@@ -190,7 +190,7 @@ class _FlowControl:
             await self._released.wait()
         self._used += size
 
-    def release(self, size: int, _: object = None) -> None:
+    def release(self, size: int) -> None:
         self._used -= size
         self._released.set()
 
@@ -284,13 +284,15 @@ class AuthInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         if details.method.startswith(self._prefix):
             metadata = dict(details.invocation_metadata or ())
             CALLER.set(metadata.get(TRACEPARENT, ""))
-            # These are stream handlers: one for a single message would be called only when the message has arrived.
             try:
                 if self._authenticate(metadata.get("authorization")) is None:
-                    return grpc.stream_stream_rpc_method_handler(_reject_call)
+                    hint = "send the metadata authorization: Bearer <key>; `fluvial keys add` creates a key"
+                    return _rejecting_handler(grpc.StatusCode.UNAUTHENTICATED, hint)
             except FluvialError as e:
                 log.error("grpc: %s", e)
-                return grpc.stream_stream_rpc_method_handler(_reject_unavailable)
+                return _rejecting_handler(
+                    grpc.StatusCode.UNAVAILABLE, "the gateway cannot check the key now; see its log"
+                )
         return await continuation(details)
 
 
@@ -303,22 +305,15 @@ class LoopbackInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         refusal = forwarded_request(texts)
         if refusal is None:
             return await continuation(details)
-
-        async def refuse(requests: Any, context: Any) -> None:
-            await context.abort(grpc.StatusCode.PERMISSION_DENIED, f"{refusal.detail}; {USE_KEYS_HINT}")
-
-        return grpc.stream_stream_rpc_method_handler(refuse)
+        return _rejecting_handler(grpc.StatusCode.PERMISSION_DENIED, f"{refusal.detail}; {USE_KEYS_HINT}")
 
 
-async def _reject_call(requests: Any, context: Any) -> None:
-    await context.abort(
-        grpc.StatusCode.UNAUTHENTICATED,
-        "send the metadata authorization: Bearer <key>; `fluvial keys add` creates a key",
-    )
+def _rejecting_handler(code: grpc.StatusCode, detail: str) -> Any:
+    async def reject(requests: Any, context: Any) -> None:
+        await context.abort(code, detail)
 
-
-async def _reject_unavailable(requests: Any, context: Any) -> None:
-    await context.abort(grpc.StatusCode.UNAVAILABLE, "the gateway cannot check the key now; see its log")
+    # A stream handler: one for a single message would be called only when the message has arrived.
+    return grpc.stream_stream_rpc_method_handler(reject)
 
 
 def columns_of_readings(events: Sequence[Any]) -> Mapping[str, Column]:

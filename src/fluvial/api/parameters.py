@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
-from typing import Annotated, Any, Literal, get_args
+from typing import Annotated, Any, Literal
 
 from pydantic import BaseModel, ConfigDict, Field
 
@@ -90,7 +90,6 @@ def _digest(query: str) -> str:
 
 
 Consistency = Literal["ONE", "LOCAL_ONE", "TWO", "THREE", "QUORUM", "LOCAL_QUORUM", "ALL"]
-CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
 MAX_KEY_LENGTH = 1_024
 MAX_NAME_LENGTH = 100
 AUTO = ":auto"

@@ -167,11 +167,6 @@ class AlignedWindow(Window):
         """The least distance between two starts."""
         return self.grid.hop
 
-    @property
-    def windows_per_instant(self) -> int:
-        """How many windows contain an instant."""
-        return self.grid.size // self.grid.hop
-
     def last_start(self, instant: Times) -> Times:
         """Return the start of the last window that contains an instant."""
         grid = self.grid

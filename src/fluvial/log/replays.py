@@ -2,7 +2,7 @@
 
 import logging
 from collections.abc import Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, field, fields, replace
 from datetime import UTC, datetime
 from typing import Any
 
@@ -53,12 +53,12 @@ class ReplayRecord:
     ends: Mapping[int, int]
     worker_generation: int
     fingerprint: str
-    finished: frozenset[int]
-    changed: int
-    added: int
-    unchanged: int
-    started_at: datetime
-    updated_at: datetime
+    finished: frozenset[int] = frozenset()
+    changed: int = 0
+    added: int = 0
+    unchanged: int = 0
+    started_at: datetime = field(default_factory=lambda: datetime.now(UTC))
+    updated_at: datetime = field(default_factory=lambda: datetime.now(UTC))
 
     @property
     def into_result_topic(self) -> bool:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from fluvial.cassandra import connected
+from fluvial.cassandra import DRIVER_ERRORS, connected
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
 from fluvial.monitoring.servers import SERVER_NAMES, next_step, unreachable
@@ -99,9 +99,6 @@ def count_of(n: int, noun: str) -> str:
 
 
 def _check_server(area: str, check: Callable[[], list[Advice]]) -> list[Advice]:
-
-    from fluvial.cassandra import DRIVER_ERRORS
-
     try:
         return check()
     except FluvialError as e:

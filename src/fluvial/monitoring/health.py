@@ -138,8 +138,6 @@ def _status_response(good: str, reason: str | None) -> tuple[int, str, bytes]:
 
 
 class _Server(ThreadingHTTPServer):
-    daemon_threads = True
-
     def __init__(self, address: tuple[str, int], watch: MonitoringServer) -> None:
         self.watch = watch
         super().__init__(address, _Handler)

@@ -8,7 +8,6 @@ rates. States are plain frozen values that can be converted to JSON.
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from concurrent.futures import TimeoutError as NotInTime
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -371,7 +370,7 @@ class PipelineObserver:
                 answer = self._requests[name].result(max(0.0, deadline - time.monotonic()))
             except FluvialError as e:
                 servers.append(ServerView(name, False, e.message))
-            except NotInTime:
+            except TimeoutError:
                 servers.append(ServerView(name, False, f"no answer within {OBSERVE_TIMEOUT_SECONDS:.0f} s"))
             else:
                 facts = answer if name == "kafka" else facts

@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
 
 import numpy as np
 
@@ -99,7 +98,6 @@ async def promote_rows(
 
 
 def _new_record(worker_generation: int, compared: SideTableComparison, topic: str) -> ReplayRecord:
-    now = datetime.now(UTC)
     made_by = compared.made_by
     return ReplayRecord(
         pipeline=compared.table.name,
@@ -115,10 +113,4 @@ def _new_record(worker_generation: int, compared: SideTableComparison, topic: st
         ends={},
         worker_generation=worker_generation,
         fingerprint=made_by.fingerprint if made_by else "",
-        finished=frozenset(),
-        changed=0,
-        added=0,
-        unchanged=0,
-        started_at=now,
-        updated_at=now,
     )

@@ -1,6 +1,5 @@
 """Store the plan of a replay in its record, and restore it after an interruption."""
 
-from datetime import UTC, datetime
 from typing import cast
 
 from fluvial.correct.replay.plan import ReplayPlan, fingerprint
@@ -13,7 +12,6 @@ from fluvial.plan.plans import TopicPlan
 
 def new_run(plan: ReplayPlan, origin: str, destination: str, worker_generation: int) -> ReplayRecord:
     """Return the record of a new replay. Its generation is allocated later."""
-    now = datetime.now(UTC)
     return ReplayRecord(
         pipeline=plan.pipeline.name,
         generation=0,
@@ -28,12 +26,6 @@ def new_run(plan: ReplayPlan, origin: str, destination: str, worker_generation: 
         ends={p: end for p, (_, end) in plan.stretches.items()},
         worker_generation=worker_generation,
         fingerprint=fingerprint(plan),
-        finished=frozenset(),
-        changed=0,
-        added=0,
-        unchanged=0,
-        started_at=now,
-        updated_at=now,
     )
 
 
