@@ -213,6 +213,15 @@ class ReplayRun:
         extent = await source.extent(earliest_timestamp(self._settings, self._topic, self._pipeline, span))
         return plan_replay(self._settings, request, self._pipeline, self._topic, extent)
 
+    async def _from_first_records(self, plan: ReplayPlan, source: LogSource, partitions: list[int]) -> ReplayPlan:
+        """Return a plan that reads some partitions from their first records, up to the same ends."""
+        extent = await source.extent(earliest_timestamp(self._settings, self._topic, self._pipeline, plan.span))
+        stretches = dict(plan.stretches)
+        for partition in partitions:
+            start, end = stretches[partition]
+            stretches[partition] = min(start, extent.bounds[partition][0]), end
+        return replace(plan, stretches=stretches)
+
     def _make_side_table(self, session: Any, table: QueryTable, resume: bool) -> None:
         if not resume and table_exists(session, table.keyspace, self._side):
             raise ReplayError(
@@ -246,7 +255,7 @@ class ReplayRun:
         generation = record.worker_generation if self._pipeline.window.keeps_only_newest else record.generation
         done = 0
 
-        async def read_group(group: frozenset[int]) -> None:
+        async def read_group(plan: ReplayPlan, group: frozenset[int]) -> None:
             earlier_offsets = done
             later_offsets = sum(size for partition, size in sizes.items() if partition > max(group))
 
@@ -266,12 +275,18 @@ class ReplayRun:
             drivers = new_drivers(plan, group, upstream_partitions)
             request = self._request
             passes = LogPasses(plan, readers, drivers, workers=request.workers, rate=request.rate, report=report)
-            self._invalid_records += await passes.run(source.read)
+            invalid_records = await passes.run(source.read)
+            uncertain = [partition for partition in group if drivers[partition].needs_earlier_records(partition)]
+            if uncertain and (wider := await self._from_first_records(plan, source, uncertain)) != plan:
+                drivers.clear()  # frees their windows
+                await read_group(wider, group)
+                return
+            self._invalid_records += invalid_records
             for driver in dict.fromkeys(drivers.values()):
                 spool.add_recomputed(driver.task.partition, driver.finish(generation))
 
         for group in partition_groups(plan, record.finished, self._request.workers):
-            await read_group(group)
+            await read_group(plan, group)
         self._read_seconds = time.monotonic() - started
         self._has_read.set()
 

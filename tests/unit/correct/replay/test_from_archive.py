@@ -3,6 +3,7 @@
 import random
 import shutil
 from collections.abc import AsyncIterator, Mapping
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -19,10 +20,14 @@ from fluvial.correct.replay.groups import new_drivers
 from fluvial.correct.replay.passes import LogPasses, ReadBatches
 from fluvial.correct.replay.plan import ReplayPlan, ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
 from fluvial.correct.replay.ranges import Lateness, overlapping_windows
+from fluvial.correct.replay.resuming import new_run
+from fluvial.correct.replay.run import ReplayRun
+from fluvial.correct.replay.spool import RowSpool
 from fluvial.log.sources import ArchiveSource, LogExtent
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.transport.erased import NOTHING_ERASED
 from fluvial.transport.fetch import FetchedBatch, batch_of
 from fluvial.transport.record_batches import all_headers, parse, readable, walk
 from support.engine import rows_of
@@ -134,6 +139,31 @@ async def test_archive_of_a_released_version_is_continued_and_replayed(tmp_path:
         for values in (lambda r: r.offset.tolist(), lambda r: r.timestamp.tolist(), cells):
             assert [v for r in archived for v in values(r)] == [v for r in parts for v in values(r)]
     await compare(place, logs, "sensor_minute")
+
+
+@pytest.mark.parametrize("across_partitions", [False, True])
+@pytest.mark.parametrize(("earlier_sensor", "closed_windows"), [("s1", 1), ("s2", 0)])
+async def test_keyed_tick_closes_the_window_of_a_key_from_before_the_first_offset(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, earlier_sensor: str, closed_windows: int, across_partitions: bool
+) -> None:
+    def reading(offset: int, sensor: str, at: int) -> Rec:
+        event = {"sensor_id": sensor, "metric": "m", "site": "", "event_time": at, "value": 1.0}
+        return Rec(
+            offset, at, sensor.encode(), DatumWriter(READING, 7).write(event | {"unit": None, "sequence": 0}), ()
+        )
+
+    tick = Rec(1, NOON, b"s1", None, (("fluvial-tick", b"%d" % (NOON + 4 * MINUTE)),))
+    raw = build([reading(0, earlier_sensor, NOON - 3_000 * MINUTE), tick, reading(2, "s1", NOON)], base_offset=0)
+    archive(tmp_path, 0, [parse(TOPIC, 0, 0, raw, walk(raw), np.arange(1), 3)])
+    monkeypatch.setattr("fluvial.correct.replay.run.erased_for", lambda *_: NOTHING_ERASED)
+    request = ReplayRequest("sensor_minute", NOON, NOON + MINUTE, across_partitions=across_partitions)
+    run: Any = ReplayRun(SETTINGS, CATALOG, request)
+    source = ArchiveSource(tmp_path, TOPIC)
+    plan = await run._plan(source)
+    assert plan.stretches == {0: (1, 3)}
+    with closing(RowSpool(plan.pipeline)) as spool:
+        await run._read(plan, new_run(plan, source.name, "", 0), source, StaticSchemas({7: READING}), spool, None)
+    assert (spool.counts.windows, spool.counts.open_windows) == (closed_windows, 1 - closed_windows)
 
 
 def cells(r: RecordColumns) -> list[tuple[object, ...]]:

@@ -5,10 +5,11 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from fluvial.aggregates import Increase
+from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.drivers.choice import new_driver
 from fluvial.correct.replay.drivers.task import ReplayedRows, ReplayTask
 from fluvial.correct.replay.ranges import ALL_PARTITIONS, Lateness, WindowRange, event_times, overlapping_windows
@@ -74,7 +75,9 @@ def test_replay_can_start_just_before_the_range(window: str) -> None:
         first = next((i for i, t in enumerate(times) if t >= begin), len(good))
         end = log.records[-1].offset + 1 if log.records else 0
         whole = replayed(log, span, "unlimited", end, [good])
-        part = replayed(log, span, "unlimited", end, [good[first:]])
+        driver = driven(log, span, "unlimited", end, [good[first:]])
+        assume(not driver.needs_earlier_records(0))  # a replay then reads the whole log
+        part = driver.finish(generation=3)
         assert rows_of(part.columns) == rows_of(whole.columns) or bits(part) == bits(whole)
         # An event of a key that was idle is late, and not known to be when reading starts after the key's last event.
         assert replace(part.counts, late_events=0) == replace(whole.counts, late_events=0)
@@ -210,7 +213,30 @@ def good_records(log: Log) -> list[Any]:
     return [r for r in log.records if r.offset not in dead]
 
 
+@pytest.mark.parametrize("window", [Tumbling(10), Hopping(20, 10), Session(10)], ids=repr)
+@pytest.mark.parametrize(
+    ("tick_offset", "tick_key", "tick_time", "is_needed"),
+    [(0, b"b", 50, True), (0, b"b", 49, False), (0, b"a", 50, False), (2, b"b", 50, False)],
+)
+def test_only_a_keyed_tick_ahead_of_an_unknown_key_needs_earlier_records(
+    window: Any, tick_offset: int, tick_key: bytes, tick_time: int, is_needed: bool
+) -> None:
+    pipeline = PlannedPipeline("events", "test.Event", "device", window, table=Table("t", "device"), event_time="at")
+    event = {"device": "b", "channel": "x", "at": 49, "value": 0.0, "sequence": None, "item": None}
+    event |= {"upstream_partition": 0, "upstream_offset": 0, "upstream_index": 0}
+    records = [Record(offset, 49, "event", b"b", event) for offset in (1, 3)]
+    records.append(Record(tick_offset, 50, "keyed_tick", tick_key, None, tick_time))
+    records.sort(key=lambda record: record.offset)
+    for batches in ([records], [[record] for record in records]):
+        driver = driven(Log(pipeline, 0, tuple(records)), WindowRange(10, 100), "unlimited", 4, batches)
+        assert driver.needs_earlier_records(0) == is_needed
+
+
 def replayed(log: Log, span: WindowRange, lateness: Lateness, end: int, batches: Any) -> ReplayedRows:
+    return driven(log, span, lateness, end, batches).finish(generation=3)
+
+
+def driven(log: Log, span: WindowRange, lateness: Lateness, end: int, batches: Any) -> Driver:
     driver = new_driver(ReplayTask(log.pipeline, span, lateness, {0: end}, upstream_partitions=log.upstream_partitions))
     for records in batches:
         driver.process(0, batch_of(records, FIELDS, log.pipeline))
@@ -218,7 +244,7 @@ def replayed(log: Log, span: WindowRange, lateness: Lateness, end: int, batches:
         for records in batches:
             repeated = [record for record in records if record.offset in range(*offsets)]
             driver.process_again(batch_of(repeated, FIELDS, log.pipeline))
-    return driver.finish(generation=3)
+    return driver
 
 
 def expected(log: Log, span: WindowRange, lateness: Lateness) -> tuple[list[dict[str, Any]], int]:

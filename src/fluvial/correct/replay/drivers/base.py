@@ -4,6 +4,7 @@ import numpy as np
 
 from fluvial.columnar.records import I64
 from fluvial.correct.replay.drivers.baselines import Baselines
+from fluvial.correct.replay.drivers.keyed_ticks import KeyedTicks
 from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows, ReplayTask
 from fluvial.correct.replay.ranges import Lateness
 from fluvial.engine.hashing import joined
@@ -23,6 +24,11 @@ class Driver:
         self._baselines = Baselines(task.pipeline, task.first_offset)
         self._closed_rows: list[Rows] = []
         self._late_events = 0
+        self._keyed_ticks: dict[int, KeyedTicks] = {}
+
+    def needs_earlier_records(self, partition: int) -> bool:
+        """Return whether the rows are only right if a partition was read from its first record."""
+        return partition in self._keyed_ticks and self._keyed_ticks[partition].is_uncertain
 
     def process(self, partition: int, batch: StageBatch) -> None:
         """Process the next records of a partition."""

@@ -5,6 +5,7 @@ import numpy as np
 from fluvial.columnar.records import I64, Spans
 from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.drivers.batches import are_within, take_events, times_of
+from fluvial.correct.replay.drivers.keyed_ticks import KeyedTicks
 from fluvial.correct.replay.drivers.task import ReplayTask
 from fluvial.correct.replay.ranges import event_times, input_times
 from fluvial.engine.rows import Rows, concat_rows
@@ -20,12 +21,14 @@ class SinglePass(Driver):
     def __init__(self, task: ReplayTask) -> None:
         super().__init__(task, task.lateness)
         self._clocks = {partition: task.new_clock() for partition in task.ends}
+        self._keyed_ticks = {partition: KeyedTicks(clock) for partition, clock in self._clocks.items()}
         self._event_times = event_times(task.pipeline, task.span)
         self._input_times = input_times(task.pipeline, task.span)
 
     def process(self, partition: int, batch: StageBatch) -> None:
         """Process the next records. It counts the events that are late for the worker, but not for the replay."""
         _, late = self._clocks[partition].fold(batch)
+        self._keyed_ticks[partition].add(batch)
         self._late_events += self._count_in_range(batch, late.record)
         if self.task.lateness == "unlimited":
             batch = take_events(batch, self.task.pipeline, *self._input_times)

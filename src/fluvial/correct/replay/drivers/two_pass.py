@@ -7,6 +7,7 @@ import numpy as np
 from fluvial.columnar.records import I64, Mask
 from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.drivers.batches import select_records, take_events, times_of
+from fluvial.correct.replay.drivers.keyed_ticks import KeyedTicks
 from fluvial.correct.replay.drivers.task import ReplayTask
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT
@@ -29,6 +30,7 @@ class TwoPass(Driver):
 
     def __init__(self, task: ReplayTask) -> None:
         super().__init__(task)
+        self._keyed_ticks = {task.partition: KeyedTicks(self._windows)}
         self._recomputed = task.new_windows("unlimited")
         self._batch_times: list[_BatchTimes] = []
         # For each batch with late events, int64[2, n]: key id and start of their windows.
@@ -40,6 +42,7 @@ class TwoPass(Driver):
     def process(self, partition: int, batch: StageBatch) -> None:
         """Process the next records, and note the windows that miss their late events."""
         late = self._fold(batch)
+        self._keyed_ticks[partition].add(batch)
         times = times_of(batch, self.task.pipeline)
         if len(valid_times := times[batch.kind == EVENT]):
             self._batch_times.append(_BatchTimes(int(batch.offset[0]), int(valid_times.min()), int(valid_times.max())))
