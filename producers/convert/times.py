@@ -15,7 +15,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.arrow_columns import spans_to_arrow
+from fluvial.columnar.arrow_columns import mask_of, spans_to_arrow
 from fluvial.columnar.columns import read_only, spans_from_strings
 from fluvial.columnar.records import F64, I64, U8, Longs, Mask, Spans
 from fluvial.producers.convert.time_formats import (
@@ -130,9 +130,9 @@ def _parse_other_times(
     accepted = parsed.found & ~(number & ((parsed.micros < 0) | (parsed.micros >= LATEST_EPOCH * 1_000_000)))
     values[rows] = np.where(accepted, parsed.micros // (1_000_000 // per_second), 0)
     status[rows] = np.where(accepted, np.where(parsed.local, LOCAL, INSTANT), status[rows])
-    for row in rows[~accepted & _mask(pc.match_substring_regex(column, AMBIGUOUS_DATE))].tolist():
+    for row in rows[~accepted & mask_of(pc.match_substring_regex(column, AMBIGUOUS_DATE))].tolist():
         invalid.mark_row(row, f"{where}: {UNCLEAR_DATE}", DATE_HINT)
-    for row in rows[~accepted & _mask(pc.match_substring_regex(column, _SPREADSHEET_NOTATION))].tolist():
+    for row in rows[~accepted & mask_of(pc.match_substring_regex(column, _SPREADSHEET_NOTATION))].tolist():
         epoch = _exact_epoch((texts.bytes_at(row) or b"").decode())
         if epoch is None:
             invalid.mark_row(row, f"{where}: {ROUNDED}", ROUNDED_HINT)
@@ -189,18 +189,13 @@ def _offset_of_name(name: str, quarter: int, zone: tzinfo | None) -> int | None:
 
 def _formatted(texts: Spans, name: str, per_second: int, rules: TimeRules, invalid: InvalidRows, where: str) -> Longs:
     column = spans_to_arrow(texts, pa.large_string())
-    given = _mask(pc.not_equal(pc.utf8_trim_whitespace(column), "").fill_null(False))
+    given = mask_of(pc.not_equal(pc.utf8_trim_whitespace(column), "").fill_null(False))
     parsed = _apply_zone_names(
         parse_formatted(column.fill_null(""), name), np.arange(len(texts)), rules, invalid, where
     )
     invalid.mark(given & ~parsed.found, f"{where}: not a time in the format {name}", "check --time-format")
     values = np.where(parsed.found, parsed.micros // (1_000_000 // per_second), 0)
     return Longs(_located(values, parsed.local, per_second, rules, invalid, where), parsed.found)
-
-
-def _mask(array: pa.Array) -> Mask:
-    mask: Mask = array.to_numpy(zero_copy_only=False).astype(np.bool_)
-    return mask
 
 
 def times_from_arrow(array: pa.Array, per_second: int, rules: TimeRules, invalid: InvalidRows, where: str) -> Longs:

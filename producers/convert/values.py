@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.arrow_columns import spans_from_arrow
+from fluvial.columnar.arrow_columns import mask_of, spans_from_arrow
 from fluvial.columnar.columns import concat_spans, spans_from_strings
 from fluvial.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists, is_null
 from fluvial.producers.convert.times import TimeRules, times_from_arrow, times_from_text
@@ -435,12 +435,6 @@ def scalar_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value)
 
 
-def mask_of(array: pa.Array) -> Mask:
-    """Return a boolean array without nulls as a mask."""
-    mask: Mask = array.to_numpy(zero_copy_only=False).astype(np.bool_)
-    return mask
-
-
 def _from_mixed(array: pa.Array, invalid: InvalidRows, where: str, path: str) -> pa.Array:
     values = mixed_values(array)
     for kind, name, advice in (
@@ -479,11 +473,11 @@ def coded_null(numbers: pa.Array, nulls: Sequence[str]) -> Mask:
     if pa.types.is_integer(numbers.type):
         whole = [int(c) for c in codes if c.is_finite() and c == c.to_integral_value()]
         fitting = [c for c in whole if _fits(c, numbers.type)]
-        return _mask(pc.is_in(numbers, pa.array(fitting, numbers.type)))
+        return mask_of(pc.is_in(numbers, pa.array(fitting, numbers.type)))
     if pa.types.is_decimal(numbers.type):
         numbers = numbers.cast(pa.float64())
     values = np.asarray(numbers.fill_null(0))
-    given = _mask(numbers.is_valid())
+    given = mask_of(numbers.is_valid())
     for code in codes:
         found |= np.isnan(values) if code.is_nan() else values == values.dtype.type(float(code))
     return found & given
@@ -492,11 +486,6 @@ def coded_null(numbers: pa.Array, nulls: Sequence[str]) -> Mask:
 def _fits(code: int, kind: pa.DataType) -> bool:
     limits = np.iinfo(kind.to_pandas_dtype())
     return bool(limits.min <= code <= limits.max)
-
-
-def _mask(array: pa.Array) -> Mask:
-    mask: Mask = array.to_numpy(zero_copy_only=False).astype(np.bool_)
-    return mask
 
 
 def is_quoted_number(text: str) -> bool:

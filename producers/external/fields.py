@@ -10,13 +10,14 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.columnar.arrow import UTC_MS, spans_to_binary
+from fluvial.columnar.arrow_columns import mask_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
 from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
-from fluvial.producers.convert.values import bytes_of, convert_column, mask_of
+from fluvial.producers.convert.values import bytes_of, convert_column
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.external.cells import Cells, TypedTime, cell_text
 from fluvial.producers.external.json_scanner import LIST, NESTED_LIST, OBJECT

@@ -280,17 +280,18 @@ class CsvFile:
     def _read_layout(self, default: str, delimiter: str | None, header_line: int | None) -> CsvLayout:
         head, wanted = b"", SAMPLE_BYTES
         blocks = self._blocks(SAMPLE_BYTES)
+        infer = partial(infer_layout, self.file, default=default, delimiter=delimiter, header_line=header_line)
         layout = None
         for block in blocks:
             head += block
             if len(head) < wanted:
                 continue
-            layout = self._inferred(head, False, default, delimiter, header_line)
+            layout = infer(head, final=False)
             if layout is not None or len(head) > MAX_LINE_BYTES:
                 break
             wanted = 2 * len(head)
         else:
-            layout = self._inferred(head, True, default, delimiter, header_line)
+            layout = infer(head, final=True)
         if layout is None:
             if blocks.damage:
                 raise ImportFileError(f"{self._path}: {blocks.damage}", hint="check the file")
@@ -298,11 +299,6 @@ class CsvFile:
                 f"{self._path} has no header line", hint="the first line must contain the column names"
             )
         return layout
-
-    def _inferred(
-        self, head: bytes, final: bool, default: str, delimiter: str | None, header_line: int | None
-    ) -> CsvLayout | None:
-        return infer_layout(self.file, head, final=final, default=default, delimiter=delimiter, header_line=header_line)
 
 
 def _is_aligned(sample: bytes) -> bool:

@@ -10,7 +10,6 @@ import pyarrow as pa
 
 from fluvial.producers.convert.time_formats import DAY_FIRST, MONTH_FIRST, interval_starts, parse_formatted
 from fluvial.producers.convert.values import decoded_array, is_text
-from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.source_files import (
     Chunk,
     ImportFileError,
@@ -35,12 +34,9 @@ class DerivedFile:
     """A file with further columns. Everything else is passed on to its reader."""
 
     def __init__(self, source: SourceFile, derived: Sequence[str]) -> None:
+        self.file = source.file
         self._source = source
         self._derived = derived
-
-    @property
-    def file(self) -> InputFile:
-        return self._source.file
 
     def missing(self, columns: Sequence[str]) -> list[str]:
         return self._source.missing([c for c in columns if c not in self._derived])

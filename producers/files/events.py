@@ -16,7 +16,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.avro.encoder import Encoder
-from fluvial.columnar.arrow_columns import column_to_arrow, spans_from_arrow
+from fluvial.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
 from fluvial.columnar.columns import concat_spans, repeat_text, spans_from_strings
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.engine.keys import as_key_text
@@ -34,7 +34,6 @@ from fluvial.producers.convert.values import (
     cell_texts,
     convert_column,
     is_text,
-    mask_of,
     mixed_values,
     plain_numbers,
     to_doubles,

@@ -154,7 +154,6 @@ def _list_tables(fmt: Format | None, output: Path | None) -> None:
     Raises:
         QueryError: that command does not support the format.
     """
-    from fluvial.cli.query import tables
     from fluvial.query import QueryError
 
     if output is not None or fmt == "parquet" or fmt == "arrow":
@@ -197,7 +196,6 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
     import pyarrow as pa
 
     from fluvial.cassandra import connected
-    from fluvial.cli.query import draw_in_terminal
     from fluvial.output.tabular import atomic_file, in_zone, readable_columns, write
     from fluvial.query.reader import schema_of
 
@@ -525,11 +523,9 @@ def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
             first = begin if first is None or (begin is not None and begin < first) else first
             last = end if last is None or (end is not None and end > last) else last
         if count:
-            rows.append((name, count, first, last))
-    columns = [list(c) for c in zip(*rows, strict=True)] or [[], [], [], []]
-    kinds = [pa.string(), pa.int64(), UTC_MS, UTC_MS]
-    arrays = [pa.array(c, k) for c, k in zip(columns, kinds, strict=True)]
-    return pa.Table.from_arrays(arrays, names=["table", "series", "first_seen", "last_seen"])
+            rows.append({"table": name, "series": count, "first_seen": first, "last_seen": last})
+    schema = pa.schema({"table": pa.string(), "series": pa.int64(), "first_seen": UTC_MS, "last_seen": UTC_MS})
+    return pa.Table.from_pylist(rows, schema)
 
 
 def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table":

@@ -18,6 +18,14 @@ if TYPE_CHECKING:
 
 EXIT_INTERRUPTED = 130
 
+PipelinesOption = Annotated[
+    str | None, typer.Option(help="Run only these pipelines and those they read from, comma separated.")
+]
+FromAvailableOption = Annotated[
+    list[str] | None,
+    typer.Option(help="Skip records deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
+]
+
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
@@ -35,15 +43,8 @@ def run(
         bool,
         typer.Option("--until-caught-up", help="Exit when all current records are processed and written to Cassandra."),
     ] = False,
-    pipelines: Annotated[
-        str | None, typer.Option(help="Run only these pipelines and those they read from, comma separated.")
-    ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Skip records deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."
-        ),
-    ] = None,
+    pipelines: PipelinesOption = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Run worker, sink and ticker in one process.
@@ -76,21 +77,14 @@ def run(
 
 
 def worker(
-    pipelines: Annotated[
-        str | None, typer.Option(help="Run only these pipelines and those they read from, comma separated.")
-    ] = None,
+    pipelines: PipelinesOption = None,
     generation: Annotated[
         int | None, typer.Option(help="Generation of the results; rows replace those of lower generations.")
     ] = None,
     instance_id: Annotated[
         str | None, typer.Option(help="Static member id of this worker in its consumer group.")
     ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Skip events deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."
-        ),
-    ] = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Aggregate events from source topics into result topics.
@@ -128,10 +122,7 @@ def sink(
     instance_id: Annotated[
         str | None, typer.Option(help="Static member id of this sink in its consumer group.")
     ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(help="Skip rows deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
-    ] = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Write results from Kafka to Cassandra.
@@ -184,10 +175,7 @@ def copier(
     pipelines: Annotated[
         str | None, typer.Option(help="Copy only the topics that these pipelines read, comma separated.")
     ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(help="Skip records deleted before copying, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
-    ] = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Copy topics of other systems into event topics.
@@ -286,13 +274,5 @@ def api(
     from fluvial.run.lifecycle import run_service
 
     settings, catalog = settings_and_catalog({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
-    run_service(
-        settings,
-        run_api(
-            settings,
-            catalog,
-            ready=lambda: typer.echo(
-                f"Serving {' and '.join(filter(None, [settings.api.url, settings.api.mysql_url]))}"
-            ),
-        ),
-    )
+    urls = " and ".join(filter(None, [settings.api.url, settings.api.mysql_url]))
+    run_service(settings, run_api(settings, catalog, ready=lambda: typer.echo(f"Serving {urls}")))

@@ -96,8 +96,7 @@ def _print_users(folder: Path) -> None:
 
 
 def _line(name: str, value: Any, default: Any, description: str | None) -> None:
-    shown = "# (unset)" if value is None else json.dumps(value, ensure_ascii=False)
-    text = f"{'# ' if value is None else ''}{name} = {shown if value is not None else ''}".rstrip()
+    text = f"# {name} =" if value is None else f"{name} = {json.dumps(value, ensure_ascii=False)}"
     notes = [description or "", f"default {json.dumps(default)}" if value != default else ""]
     note = "; ".join(n for n in notes if n)
     typer.echo(f"{text:<44}  # {note}" if note else text)

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from fluvial.cli.console import columns
 from fluvial.cluster import ServerStatus
@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from fluvial.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.settings import Settings
     from fluvial.verify.audit.repairs import RepairCounts
+
+T = TypeVar("T")
 
 # The web page uses the same limit.
 LATE_SECONDS = 60.0
@@ -49,19 +51,9 @@ def status_as_json(servers: Sequence[ServerStatus], status: Status, repairs: "Se
 def status_as_text(servers: Sequence[ServerStatus], status: Status, repairs: "Sequence[RepairCounts]" = ()) -> str:
     """Format everything as aligned columns."""
     parts = [_servers(servers)] if servers else []
-    parts.append(
-        _not_answering("Kafka", status.kafka) if isinstance(status.kafka, NotAnswering) else _kafka(status.kafka)
-    )
-    parts.append(
-        _not_answering("Registry", status.registry)
-        if isinstance(status.registry, NotAnswering)
-        else _registry(status.registry)
-    )
-    parts.append(
-        _not_answering("Cassandra", status.cassandra)
-        if isinstance(status.cassandra, NotAnswering)
-        else _cassandra(status.cassandra)
-    )
+    parts.append(_describe("Kafka", status.kafka, _kafka))
+    parts.append(_describe("Registry", status.registry, _registry))
+    parts.append(_describe("Cassandra", status.cassandra, _cassandra))
     parts += _repairs([(r.pipeline, (r.repaired, r.pending, r.unrepairable)) for r in repairs])
     return "\n\n".join(parts)
 
@@ -86,8 +78,8 @@ def _servers(servers: Sequence[ServerStatus]) -> str:
     return columns(("SERVER", "STATE", "PID", "PORTS", "MEMORY"), rows)
 
 
-def _not_answering(name: str, failure: NotAnswering) -> str:
-    return f"{name} does not answer: {failure.reason}"
+def _describe(name: str, status: T | NotAnswering, as_text: Callable[[T], str]) -> str:
+    return f"{name} does not answer: {status.reason}" if isinstance(status, NotAnswering) else as_text(status)
 
 
 def _kafka(kafka: KafkaStatus) -> str:

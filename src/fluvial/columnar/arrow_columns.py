@@ -61,10 +61,11 @@ def spans_from_arrow(array: pa.Array | pa.ChunkedArray) -> Spans:
     buffer = np.frombuffer(data, np.uint8) if data is not None else np.zeros(0, np.uint8)
     length = np.diff(offsets)
     if array.null_count:
-        length = np.where(_valid(array), length, -1)
+        length = np.where(mask_of(array.is_valid()), length, -1)
     return Spans(buffer, offsets[:-1].copy(), length)
 
 
-def _valid(array: pa.Array) -> Mask:
-    mask: Mask = array.is_valid().to_numpy(zero_copy_only=False).astype(np.bool_)
+def mask_of(array: pa.Array) -> Mask:
+    """Return a boolean array without nulls as a mask."""
+    mask: Mask = array.to_numpy(zero_copy_only=False).astype(np.bool_)
     return mask

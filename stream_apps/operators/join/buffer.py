@@ -8,9 +8,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import values_of
-from fluvial.columnar.records import I64
+from fluvial.columnar.records import I64, take_columns
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
-from fluvial.stream_apps.operators.join.matching import KEY_HASH, Columns, concat_events, take_events
+from fluvial.stream_apps.operators.join.matching import KEY_HASH, Columns, concat_events
 from fluvial.stream_apps.repair.ranges import find
 
 # Small batches are merged up to this size. A step only touches the chunks that have its times.
@@ -68,8 +68,8 @@ class EventBuffer:
                 taken.append(chunk.events)
             else:
                 is_before = values_of(chunk.events, self._event_time) < time
-                taken.append(take_events(chunk.events, np.flatnonzero(is_before)))
-                remaining.append(self._new_chunk(take_events(chunk.events, np.flatnonzero(~is_before))))
+                taken.append(take_columns(chunk.events, np.flatnonzero(is_before)))
+                remaining.append(self._new_chunk(take_columns(chunk.events, np.flatnonzero(~is_before))))
         self._chunks = remaining
         return taken
 
@@ -85,7 +85,7 @@ class EventBuffer:
             if len(kept) == chunk.count:
                 remaining.append(chunk)
             elif len(kept):
-                remaining.append(self._new_chunk(take_events(chunk.events, kept)))
+                remaining.append(self._new_chunk(take_columns(chunk.events, kept)))
         self._chunks = remaining
 
     def candidates(self, key_hashes: I64, last: int) -> list[Columns]:
@@ -101,7 +101,7 @@ class EventBuffer:
             if is_needed.all():
                 parts.append(chunk.events)
             elif is_needed.any():
-                parts.append(compact(take_events(chunk.events, np.flatnonzero(is_needed))))
+                parts.append(compact(take_columns(chunk.events, np.flatnonzero(is_needed))))
         return parts
 
     def state(self) -> dict[str, NDArray[Any]]:
@@ -114,7 +114,7 @@ class EventBuffer:
         if events := restore_columns(arrays):
             rows = np.arange(len(events[self._event_time]))
             for at in range(0, len(rows), CHUNK_EVENTS):
-                self._chunks.append(self._new_chunk(take_events(events, rows[at : at + CHUNK_EVENTS])))
+                self._chunks.append(self._new_chunk(take_columns(events, rows[at : at + CHUNK_EVENTS])))
 
     def _new_chunk(self, events: Columns) -> _Chunk:
         times = values_of(events, self._event_time)

@@ -55,11 +55,6 @@ def concat_events(parts: list[Columns]) -> Columns:
     return parts[0] if len(parts) == 1 else {name: concat_columns([part[name] for part in parts]) for name in names}
 
 
-def take_events(events: Columns, rows: I64) -> Columns:
-    """Return some of the events."""
-    return {name: take(column, rows) for name, column in events.items()}
-
-
 def join_events(join: PlannedJoin, lefts: Columns, rights: Columns, numbers: I64, version: int | None) -> JoinResult:
     """Return the joined event of each left one. ``numbers`` become their offsets; a correction has a ``version``."""
     count = len(numbers)

@@ -7,7 +7,7 @@ from typing import Self
 import numpy as np
 
 from fluvial.columnar.columns import values_of
-from fluvial.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns
+from fluvial.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns, take_columns
 from fluvial.diagnostics import metrics
 from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
 from fluvial.engine.rows import Late
@@ -26,7 +26,6 @@ from fluvial.stream_apps.operators.join.matching import (
     join_events,
     left_events,
     right_events,
-    take_events,
 )
 from fluvial.stream_apps.operators.join.pending import JoinRepairs
 from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, Operator, OperatorContext
@@ -169,7 +168,7 @@ class JoinOperator(Operator):
         columns = dict[str, Column]()
         if parts := self._lefts.take_before(bound):
             lefts = concat_events(parts)
-            lefts = take_events(lefts, np.argsort(values_of(lefts, join.left.event_time), kind="stable"))
+            lefts = take_columns(lefts, np.argsort(values_of(lefts, join.left.event_time), kind="stable"))
             times = values_of(lefts, join.left.event_time)
             candidates = self._rights.candidates(values_of(lefts, KEY_HASH), int(times[-1]) + join.within_ms)
             rights = concat_events(candidates or [right_events(join, flow.batch.events, np.zeros(0, np.int64))])

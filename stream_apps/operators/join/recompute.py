@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 
 from fluvial.columnar.columns import longs, values_of
-from fluvial.columnar.records import I64, Mask, RecordColumns
+from fluvial.columnar.records import I64, Mask, RecordColumns, take_columns
 from fluvial.engine.keys import key_spans
 from fluvial.engine.layout import EVENT, Table
 from fluvial.engine.stored_columns import compact
@@ -20,7 +20,6 @@ from fluvial.stream_apps.operators.join.matching import (
     join_events,
     left_events,
     right_events,
-    take_events,
 )
 from fluvial.stream_apps.repair.protocol import EventCorrection, Job, Outcome
 from fluvial.stream_apps.repair.queue import split_entry
@@ -118,4 +117,4 @@ class _Ranges:
 
 def _without_repeated_copies(parts: list[Columns]) -> Columns:
     events = concat_events(parts)
-    return take_events(events, np.sort(np.unique(values_of(events, ORIGIN), return_index=True)[1]))
+    return take_columns(events, np.sort(np.unique(values_of(events, ORIGIN), return_index=True)[1]))

@@ -7,7 +7,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import concat_columns, longs, repeat_text
-from fluvial.columnar.records import I64, Column, EventColumns, take
+from fluvial.columnar.records import I64, Column, EventColumns, take_columns
 from fluvial.engine.layout import EVENT, NO_TIME
 from fluvial.engine.snapshots import State, part_of, with_prefix
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
@@ -48,7 +48,7 @@ class Previews:
         if len(final := np.flatnonzero(is_copy & ~is_preview)):
             self._finals.append(_codes_and_starts(events)[:, final])
         if len(previews := np.flatnonzero(is_copy & is_preview)):
-            self._parts.append(compact(_take({**events.columns, _OFFSET: longs(batch.offset)}, previews)))
+            self._parts.append(compact(take_columns({**events.columns, _OFFSET: longs(batch.offset)}, previews)))
             self.newest = int(batch.offset[previews[-1]])
         self._count += len(final) + len(previews)
         if self._count > self._tidy_count + max(FEWEST_TO_DROP, self._tidy_count):
@@ -96,7 +96,7 @@ class Previews:
             order = np.lexsort((events.longs("upstream_offset").values, codes))
             rows = np.sort(order[np.append(np.diff(codes[order]) != 0, True)])
             rows = rows[(starts[rows] >= self._partition_time) & ~np.isin(codes[rows], finals[0])]
-            self._parts = [compact(_take(columns, rows))] if len(rows) else []
+            self._parts = [compact(take_columns(columns, rows))] if len(rows) else []
         self._count = self._tidy_count = finals.shape[1] + len(rows)
 
 
@@ -107,7 +107,3 @@ def _codes_and_starts(events: EventColumns) -> I64:
 
 def _events_of(columns: dict[str, Column]) -> EventColumns:
     return EventColumns(columns, np.ones(len(columns[_OFFSET]), np.bool_), ())
-
-
-def _take(columns: Mapping[str, Column], rows: I64) -> dict[str, Column]:
-    return {name: take(column, rows) for name, column in columns.items()}

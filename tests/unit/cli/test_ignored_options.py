@@ -50,7 +50,11 @@ def stop(*_: Any, **__: Any) -> None:
 def test_options_without_effect_are_listed(
     arguments: list[str], warning: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    for name in ("sinks.series_catalogue.rebuild_series", "replay.run.ReplayRun", "audit.auditor.Auditor"):
+    for name in (
+        "sinks.series_catalogue.rebuild_series",
+        "correct.replay.run.ReplayRun",
+        "verify.audit.auditor.Auditor",
+    ):
         monkeypatch.setattr(f"fluvial.{name}", stop)
     monkeypatch.setattr("fluvial.cassandra.connected", lambda *_: contextlib.nullcontext())
     monkeypatch.setattr("fluvial.query.describe_tables", stop)
