@@ -26,7 +26,7 @@ def repetition_name(follower: str, head: str) -> str:
 
 def operator_owners(plan: TopicPlan) -> dict[str, str]:
     """Return the pipeline or rekeyed topic whose rebuild replaces an operator's state, by the operator's name."""
-    owners = {}
+    owners: dict[str, str] = {}
     for step in plan.steps:
         owners |= dict.fromkeys((step.name, *step.exclusive_names), step.owner)
         for follower in step.followers:
