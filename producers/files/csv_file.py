@@ -62,7 +62,7 @@ class CsvFile:
 
         ``blocks`` returns the text in blocks of a size, if the file itself is not text. ``notes`` are added to the findings.
         """
-        self._file = file
+        self.file = file
         self._path = file.path
         self._blocks = blocks or partial(BlockReader, file, encoding=encoding)
         self._notes = notes
@@ -72,11 +72,6 @@ class CsvFile:
         self._layout = self._read_layout(default_delimiter, delimiter, header_line)
         self._delimiter = self._layout.delimiter
         self._header = list(self._layout.header)
-
-    @property
-    def file(self) -> InputFile:
-        """The file that is read."""
-        return self._file
 
     @property
     def name_rows(self) -> Sequence[Sequence[str]]:
@@ -285,17 +280,18 @@ class CsvFile:
     def _read_layout(self, default: str, delimiter: str | None, header_line: int | None) -> CsvLayout:
         head, wanted = b"", SAMPLE_BYTES
         blocks = self._blocks(SAMPLE_BYTES)
+        infer = partial(infer_layout, self.file, default=default, delimiter=delimiter, header_line=header_line)
         layout = None
         for block in blocks:
             head += block
             if len(head) < wanted:
                 continue
-            layout = self._inferred(head, False, default, delimiter, header_line)
+            layout = infer(head, final=False)
             if layout is not None or len(head) > MAX_LINE_BYTES:
                 break
             wanted = 2 * len(head)
         else:
-            layout = self._inferred(head, True, default, delimiter, header_line)
+            layout = infer(head, final=True)
         if layout is None:
             if blocks.damage:
                 raise ImportFileError(f"{self._path}: {blocks.damage}", hint="check the file")
@@ -303,13 +299,6 @@ class CsvFile:
                 f"{self._path} has no header line", hint="the first line must contain the column names"
             )
         return layout
-
-    def _inferred(
-        self, head: bytes, final: bool, default: str, delimiter: str | None, header_line: int | None
-    ) -> CsvLayout | None:
-        return infer_layout(
-            self._file, head, final=final, default=default, delimiter=delimiter, header_line=header_line
-        )
 
 
 def _is_aligned(sample: bytes) -> bool:

@@ -1,5 +1,8 @@
 """Commands that read results: ``fluvial query``, ``plot``, ``tables`` and ``series``."""
 
+import sys
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -29,6 +32,7 @@ from fluvial.cli.options import (
     warn_without_effect,
     with_table_zone,
 )
+from fluvial.cli.settings import query_settings, settings_for
 
 if TYPE_CHECKING:
     from collections.abc import Iterator, Mapping, Sequence
@@ -102,9 +106,6 @@ def query(
 
     Example: fluvial query sensor_minute sensor-0001 temperature --from -1h --plot
     """
-    import sys
-
-    from fluvial.cli.settings import query_settings
 
     settings = query_settings()
     cassandra = settings.cassandra
@@ -134,7 +135,6 @@ def query(
 
 def report_expired_rows(settings: "Settings", query: "Query") -> None:
     """Print on stderr where rows are that the table no longer has."""
-    from datetime import UTC, datetime, timedelta
 
     from fluvial.query import iso
     from fluvial.stream_apps.loading import load_catalog
@@ -154,7 +154,6 @@ def _list_tables(fmt: Format | None, output: Path | None) -> None:
     Raises:
         QueryError: that command does not support the format.
     """
-    from fluvial.cli.query import tables
     from fluvial.query import QueryError
 
     if output is not None or fmt == "parquet" or fmt == "arrow":
@@ -194,13 +193,9 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
 
 
 def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool, output: Path | None) -> "Query":
-    import sys
-    from datetime import UTC, datetime
-
     import pyarrow as pa
 
     from fluvial.cassandra import connected
-    from fluvial.cli.query import draw_in_terminal
     from fluvial.output.tabular import atomic_file, in_zone, readable_columns, write
     from fluvial.query.reader import schema_of
 
@@ -252,7 +247,6 @@ def _read_batches(
 
 def write_stream(batches: "Iterator[pa.RecordBatch]", schema: "pa.Schema", fmt: Format, output: Path | None) -> int:
     """Write rows to a file or to stdout as they arrive, in any format except ``table``; return their number."""
-    import sys
 
     from fluvial.output.tabular import atomic_file, write_batches
 
@@ -294,10 +288,8 @@ def plot(
 
     Example: fluvial plot sensor_minute s1 temperature --key s2,temperature --from -6h --output day.png
     """
-    from datetime import UTC, datetime
 
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
 
     request = QueryRequest(
         *("plot", table, tuple(key or ()), tuple(keys or ()), start, end, latest, names(columns)),
@@ -357,7 +349,6 @@ def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", outp
 
 def _with_band(request: QueryRequest) -> QueryRequest:
     """Return the request for all columns, which the band and the early rows need."""
-    from dataclasses import replace
 
     return replace(request, columns=())
 
@@ -408,7 +399,6 @@ def tables(fmt: ListFormatOption = "table") -> None:
     Example: fluvial tables
     """
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
     from fluvial.query import describe_tables
 
     cassandra = settings_for({}).cassandra
@@ -445,7 +435,6 @@ def series(
     Example: fluvial series sensor_minute sensor-00 --limit 20
     """
     from fluvial.cassandra import connected
-    from fluvial.cli.settings import settings_for
     from fluvial.query import QueryError, describe_table, describe_tables
     from fluvial.query import series as listed
 
@@ -534,16 +523,12 @@ def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
             first = begin if first is None or (begin is not None and begin < first) else first
             last = end if last is None or (end is not None and end > last) else last
         if count:
-            rows.append((name, count, first, last))
-    columns = [list(c) for c in zip(*rows, strict=True)] or [[], [], [], []]
-    kinds = [pa.string(), pa.int64(), UTC_MS, UTC_MS]
-    arrays = [pa.array(c, k) for c, k in zip(columns, kinds, strict=True)]
-    return pa.Table.from_arrays(arrays, names=["table", "series", "first_seen", "last_seen"])
+            rows.append({"table": name, "series": count, "first_seen": first, "last_seen": last})
+    schema = pa.schema({"table": pa.string(), "series": pa.int64(), "first_seen": UTC_MS, "last_seen": UTC_MS})
+    return pa.Table.from_pylist(rows, schema)
 
 
 def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table":
-    from datetime import UTC, datetime, timedelta
-
     from fluvial.query import QueryError, TimeRange, describe_table, plan, read, read_latest
 
     shape = describe_table(session, keyspace, "site_day")
@@ -558,8 +543,6 @@ def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table"
 
 
 def _show(found: "pa.Table", fmt: ListFormat) -> None:
-    import sys
-
     from fluvial.output.tabular import write
 
     write(found, fmt, sys.stdout.buffer)

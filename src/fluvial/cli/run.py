@@ -1,16 +1,30 @@
 """The commands that run services: ``worker``, ``sink``, ``run``, ``ticker``, ``copier``, ``gateway`` and ``api``."""
 
+import json
+import sys
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fluvial.cli.console import progress
 from fluvial.cli.options import HttpPortOption
+from fluvial.cli.settings import settings_and_catalog
+from fluvial.parsing.timestamps import iso
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
 
 EXIT_INTERRUPTED = 130
+
+PipelinesOption = Annotated[
+    str | None, typer.Option(help="Run only these pipelines and those they read from, comma separated.")
+]
+FromAvailableOption = Annotated[
+    list[str] | None,
+    typer.Option(help="Skip records deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
+]
 
 
 def register(app: typer.Typer) -> None:
@@ -29,15 +43,8 @@ def run(
         bool,
         typer.Option("--until-caught-up", help="Exit when all current records are processed and written to Cassandra."),
     ] = False,
-    pipelines: Annotated[
-        str | None, typer.Option(help="Run only these pipelines and those they read from, comma separated.")
-    ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Skip records deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."
-        ),
-    ] = None,
+    pipelines: PipelinesOption = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Run worker, sink and ticker in one process.
@@ -51,16 +58,12 @@ def run(
     """
     import asyncio
 
-    from fluvial.cli.console import progress
-    from fluvial.cli.settings import settings_for
     from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.together import run_together, run_until_caught_up
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for({"worker.pipelines": pipelines, "watch.port": http_port})
-    catalog = load_catalog(settings)
+    settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     if until_caught_up:
@@ -74,21 +77,14 @@ def run(
 
 
 def worker(
-    pipelines: Annotated[
-        str | None, typer.Option(help="Run only these pipelines and those they read from, comma separated.")
-    ] = None,
+    pipelines: PipelinesOption = None,
     generation: Annotated[
         int | None, typer.Option(help="Generation of the results; rows replace those of lower generations.")
     ] = None,
     instance_id: Annotated[
         str | None, typer.Option(help="Static member id of this worker in its consumer group.")
     ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(
-            help="Skip events deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."
-        ),
-    ] = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Aggregate events from source topics into result topics.
@@ -98,14 +94,12 @@ def worker(
 
     Example: fluvial worker --pipelines sensor_minute,sensor_hour
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.worker import run_worker
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for(
+    settings, catalog = settings_and_catalog(
         {
             "worker.pipelines": pipelines,
             "worker.generation": generation,
@@ -113,7 +107,6 @@ def worker(
             "watch.port": http_port,
         }
     )
-    catalog = load_catalog(settings)
     check_generation(settings, catalog)
     accepted = AcceptedGaps(from_available or ())
     run_deployed(settings, catalog, "worker", lambda deployed: run_worker(deployed, catalog, accepted))
@@ -129,10 +122,7 @@ def sink(
     instance_id: Annotated[
         str | None, typer.Option(help="Static member id of this sink in its consumer group.")
     ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(help="Skip rows deleted before processing, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
-    ] = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Write results from Kafka to Cassandra.
@@ -144,13 +134,11 @@ def sink(
 
     Example: fluvial sink --pipelines sensor_minute,sensor_hour
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.deployed import run_deployed
     from fluvial.run.sink import run_sink
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for(
+    settings, catalog = settings_and_catalog(
         {
             "worker.pipelines": pipelines,
             "sink.raw_readings": raw_readings,
@@ -158,7 +146,6 @@ def sink(
             "watch.port": http_port,
         }
     )
-    catalog = load_catalog(settings)
     accepted = AcceptedGaps(from_available or ())
     run_deployed(settings, catalog, "sink", lambda deployed: run_sink(deployed, catalog, accepted))
 
@@ -176,24 +163,19 @@ def ticker(
 
     Example: fluvial ticker --topics iot.readings
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.lifecycle import run_service
     from fluvial.run.ticker import run_ticker
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({"watch.port": http_port})
+    settings, catalog = settings_and_catalog({"watch.port": http_port})
     named = {settings.kafka.topic(t.strip()) for t in topics.split(",")} if topics else None
-    run_service(settings, run_ticker(settings, load_catalog(settings), named))
+    run_service(settings, run_ticker(settings, catalog, named))
 
 
 def copier(
     pipelines: Annotated[
         str | None, typer.Option(help="Copy only the topics that these pipelines read, comma separated.")
     ] = None,
-    from_available: Annotated[
-        list[str] | None,
-        typer.Option(help="Skip records deleted before copying, once: TOPIC:PARTITION, TOPIC:PARTITION@OFFSET or all."),
-    ] = None,
+    from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Copy topics of other systems into event topics.
@@ -204,14 +186,11 @@ def copier(
 
     Example: fluvial copier
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.external import run_copier, wait_for_changed_copy
     from fluvial.run.lifecycle import run_service
-    from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.gaps import AcceptedGaps
 
-    settings = settings_for({"worker.pipelines": pipelines, "watch.port": http_port})
-    catalog = load_catalog(settings)
+    settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
     copying = run_copier(settings, catalog, AcceptedGaps(from_available or ()))
     run_service(settings, copying, lambda: wait_for_changed_copy(settings, catalog))
 
@@ -240,12 +219,10 @@ def gateway(
     Example: fluvial gateway --auth none
     Example: fluvial gateway --mqtt-routes zigbee2mqtt --test-message zigbee2mqtt/kitchen < message.json
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.gateway import run_gateway
     from fluvial.run.lifecycle import run_service
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for(
+    settings, catalog = settings_and_catalog(
         {
             "gateway.http_url": http,
             "gateway.grpc_target": grpc,
@@ -253,7 +230,6 @@ def gateway(
             "gateway.mqtt_routes": mqtt_routes,
         }
     )
-    catalog = load_catalog(settings)
     if test_message is not None:
         _test_message(settings, catalog, test_message)
         return
@@ -261,11 +237,6 @@ def gateway(
 
 
 def _test_message(settings: "Settings", catalog: "Catalog", mqtt_topic: str) -> None:
-    import json
-    import sys
-    from dataclasses import replace
-
-    from fluvial.parsing.timestamps import iso
     from fluvial.producers.event_topics import event_topic
     from fluvial.producers.gateway.mqtt_routes import events_of_message
     from fluvial.run.gateway import gateway_routes
@@ -299,19 +270,9 @@ def api(
 
     Example: fluvial api
     """
-    from fluvial.cli.settings import settings_for
     from fluvial.run.api import run_api
     from fluvial.run.lifecycle import run_service
-    from fluvial.stream_apps.loading import load_catalog
 
-    settings = settings_for({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
-    run_service(
-        settings,
-        run_api(
-            settings,
-            load_catalog(settings),
-            ready=lambda: typer.echo(
-                f"Serving {' and '.join(filter(None, [settings.api.url, settings.api.mysql_url]))}"
-            ),
-        ),
-    )
+    settings, catalog = settings_and_catalog({"api.url": url, "api.auth": auth, "api.mysql_url": mysql_url})
+    urls = " and ".join(filter(None, [settings.api.url, settings.api.mysql_url]))
+    run_service(settings, run_api(settings, catalog, ready=lambda: typer.echo(f"Serving {urls}")))

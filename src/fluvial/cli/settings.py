@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 if TYPE_CHECKING:
+    from fluvial.plan.graph import Catalog
     from fluvial.settings import Settings
 
 
@@ -27,6 +28,14 @@ def settings_for(flags: Mapping[str, Any]) -> "Settings":
     failpoints.arm(os.environ)
     set_up_logging(settings.log_level, settings.log_format, secrets_of(settings))
     return settings
+
+
+def settings_and_catalog(flags: Mapping[str, Any] | None = None) -> "tuple[Settings, Catalog]":
+    """Return what `settings_for` does, and the declarations that these settings name."""
+    from fluvial.stream_apps.loading import load_catalog
+
+    settings = settings_for(flags or {})
+    return settings, load_catalog(settings)
 
 
 def query_settings() -> "Settings":
@@ -87,8 +96,7 @@ def _print_users(folder: Path) -> None:
 
 
 def _line(name: str, value: Any, default: Any, description: str | None) -> None:
-    shown = "# (unset)" if value is None else json.dumps(value, ensure_ascii=False)
-    text = f"{'# ' if value is None else ''}{name} = {shown if value is not None else ''}".rstrip()
+    text = f"# {name} =" if value is None else f"{name} = {json.dumps(value, ensure_ascii=False)}"
     notes = [description or "", f"default {json.dumps(default)}" if value != default else ""]
     note = "; ".join(n for n in notes if n)
     typer.echo(f"{text:<44}  # {note}" if note else text)
