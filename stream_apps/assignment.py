@@ -2,12 +2,14 @@
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
 from typing import Any
 
 from faust.types import TP
 
+from fluvial.engine.snapshots import Immutable
+from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.operators.windows.in_stage import awaits_identity, identify_from
@@ -22,9 +24,10 @@ from fluvial.transport.app import BatchApp
 from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
+_Snapshots = dict[StateId, dict[str, Any] | None]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Assignment:
     """The partitions of one worker.
 
@@ -40,6 +43,11 @@ class Assignment:
     checkpoints: CheckpointWriter
     metrics: WorkerMetrics
     check_stores: Callable[[], None] | None
+    # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
+    _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.checkpoints.store.segments.keep = self._keep_segment
 
     async def update(self, tps: frozenset[TP]) -> None:
         """Drop the partitions that are no longer assigned, and restore the new ones."""
@@ -52,16 +60,38 @@ class Assignment:
         new = [tp for tp in tps if tp not in self.states and tp.topic in self.factory.plans]
         groups = self.checkpoints.store.load_in_groups([self.checkpoints.id_of(tp) for tp in new])
         lacks_checkpoints = False
-        while group := await asyncio.to_thread(next, groups, None):
+        while group := await self._load_next(groups) if new else None:
             lacks_checkpoints |= any(snapshot is None for snapshot in group.values())
             for place in list(group):
                 await self._restore(TP(place.topic, place.partition), group.pop(place))
+        self._loads = [load for load in self._loads if not load.done()]
         if lacks_checkpoints and self.check_stores is not None:
             await asyncio.to_thread(self.check_stores)
         await self._start_identities()
         for topic in sorted({tp.topic for tp in new}):
             starts = {tp.partition: self.states[tp].stage.live_offset for tp in new if tp.topic == topic}
             log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
+
+    def required_offset(self, tp: TP) -> int | None:
+        """Return the least offset that must still be in a partition's log, if there is one."""
+        offset = self.states[tp].stage.required_offset
+        # Views that have lost their rows would silently leave out what retention has deleted.
+        return 0 if offset is None and self.checkpoints.id_of(tp) in self.checkpoints.store.lost_segments else offset
+
+    async def _load_next(self, groups: Iterator[_Snapshots]) -> _Snapshots:
+        if self._loads:
+            await asyncio.wait(self._loads)
+        self._loads.append(asyncio.ensure_future(asyncio.to_thread(lambda: next(groups, {}))))
+        return await asyncio.shield(self._loads[-1])
+
+    def _keep_segment(self, content: bytes) -> Immutable:
+        # Only deployments with views load DuckDB and Arrow.
+        from fluvial.stream_apps.operators.views.segments import cache_segment
+
+        if self.app.should_stop:
+            raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
+        self.app.is_restoring = True
+        return cache_segment(self.factory.settings, content)
 
     async def _restore(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
         stage = self.factory.new_stage(tp.topic, tp.partition)

@@ -139,7 +139,13 @@ class Worker:
         self._clients = clients
         checkpoints = kafka.topic(checkpoint_topic(settings.group))
         store = CheckpointStore(
-            kafka, checkpoints, partitions[checkpoints], clients.read_checkpoints, clients.rng, clients.cpu_clock
+            kafka,
+            checkpoints,
+            partitions[checkpoints],
+            clients.read_checkpoints,
+            clients.rng,
+            clients.cpu_clock,
+            read_segments=clients.read_segments,
         )
         self._states: dict[TP, PartitionState] = {}
         self._publisher: Publisher | None = None
@@ -451,7 +457,7 @@ class Worker:
         for stage in self.stages.values():
             self._wake_corrections(stage)
         self.assigned.set()
-        needed = {tp: h.stage.required_offset for tp, h in self._states.items()}
+        needed = {tp: self._assignment.required_offset(tp) for tp in self._states}
         return {
             tp: StartPosition(self._states[tp].stage.live_offset, at) for tp, at in needed.items() if at is not None
         }

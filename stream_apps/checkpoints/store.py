@@ -6,6 +6,7 @@ alternate, so that the previous one stays readable until the next is complete; t
 
 Every assignment starts a new writer, whose first checkpoint is complete: it never refers to chunks of another writer, which
 might delete them. So a former owner of a partition cannot damage the checkpoints of the current one.
+Only the `segments` of views pass from writer to writer.
 
 Reading takes one pass through the topic to find checkpoints, then only the blocks that the newest ones need. Memory is
 limited to the returned arrays and some megabytes of fetched records. Ledgers can be followed, reading only new records, and
@@ -27,7 +28,7 @@ from numpy.typing import NDArray
 
 from fluvial.diagnostics import failpoints
 from fluvial.engine.released_checkpoints import RELEASED_CLOCKS
-from fluvial.engine.snapshots import blocks_of
+from fluvial.engine.snapshots import Immutable, blocks_of
 from fluvial.errors import CheckpointError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
@@ -41,6 +42,15 @@ from fluvial.stream_apps.checkpoints.format import (
     pack_manifest,
     unpack_block,
     unpack_manifest,
+)
+from fluvial.stream_apps.checkpoints.segments import (
+    DIRECTORY,
+    SegmentStore,
+    Upload,
+    Uploads,
+    is_link,
+    pop_directory,
+    segment_topic,
 )
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
@@ -174,10 +184,11 @@ ReadTopic = Callable[[Mapping[int, tuple[int, int | None]]], Iterator[StoredReco
 
 @dataclass(frozen=True, slots=True)
 class LoadedCheckpoint:
-    """A loaded snapshot, and the keys of all its records."""
+    """A loaded snapshot, the keys of all its records, and where its segments are from."""
 
     snapshot: dict[str, Any]
     keys: frozenset[bytes]
+    uploads: Mapping[Immutable, Upload]
 
 
 def scan(
@@ -211,7 +222,10 @@ def scan(
 
 
 def read_snapshots(
-    read: ReadTopic, at: Mapping[StateId, int], found: Mapping[StateId, StoredCheckpoints]
+    read: ReadTopic,
+    at: Mapping[StateId, int],
+    found: Mapping[StateId, StoredCheckpoints],
+    segments: SegmentStore | None = None,
 ) -> dict[StateId, LoadedCheckpoint]:
     """Return the newest complete and undamaged snapshot of each place. Blocking.
 
@@ -229,10 +243,13 @@ def read_snapshots(
     while any(left.values()):
         trying = {place: _Assembly(place, listed.pop(0)) for place, listed in left.items() if listed}
         _fill(read, at, found, list(trying.values()))
+        if segments is not None:
+            _add_segments(segments, at, [a for a in trying.values() if a.is_complete and a.error is None])
         for place, a in trying.items():
             error = a.error or (None if a.is_complete else "chunks are missing")
             if error is None:
-                done[place] = LoadedCheckpoint(a.snapshot(), frozenset(a.listed.keys(place)) | {a.listed.key})
+                keys = {*a.listed.keys(place), a.listed.key, *(upload.link for upload in a.uploads.values())}
+                done[place] = LoadedCheckpoint(a.snapshot(), frozenset(keys), a.uploads)
                 left[place] = []
             else:
                 log.warning("%s: ignoring the checkpoint at offset %d: %s", place, a.listed.manifest.next_offset, error)
@@ -247,6 +264,7 @@ class _Assembly:
         self.listed = listed
         self.error: str | None = None
         self.arrays: dict[str, dict[str, Any]] = {}
+        self.uploads: dict[Immutable, Upload] = {}
         self._blocks: dict[int, tuple[StoredBlock, Any, bool]] = {}
         self._pieces: dict[int, bytes] = {}
         try:
@@ -307,6 +325,25 @@ def _fill(
             target[0].take(target[1], record.value)
 
 
+def _add_segments(store: SegmentStore, at: Mapping[StateId, int], assemblies: list[_Assembly]) -> None:
+    """Replace the directories of snapshots by their segments, with one pass through each partition."""
+    for partition in sorted({at[assembly.place] for assembly in assemblies}):
+        parts = [
+            (assembly, arrays, name, upload)
+            for assembly in assemblies
+            if at[assembly.place] == partition
+            for arrays in assembly.arrays.values()
+            for name, upload in pop_directory(arrays, assembly.place.prefix + assembly.listed.writer).items()
+        ]
+        segments = store.download(partition, [upload for *_, upload in parts])
+        for assembly, arrays, name, upload in parts:
+            if upload.name in segments:
+                arrays[name] = segments[upload.name]
+                assembly.uploads[arrays[name]] = upload
+            else:
+                assembly.error = f"segment {upload.name} is missing or damaged"
+
+
 def read_topic(kafka: KafkaSettings, topic: str, spans: Mapping[int, tuple[int, int | None]]) -> Iterator[StoredRecord]:
     """Yield the records of partitions, each from a first through a last offset (None: the end). Blocking.
 
@@ -314,7 +351,8 @@ def read_topic(kafka: KafkaSettings, topic: str, spans: Mapping[int, tuple[int, 
         CheckpointError: the topic cannot be read.
     """
     ranges = {partition: (first, None if last is None else last + 1) for partition, (first, last) in spans.items()}
-    options = ReadOptions(f"{topic}-reader", LARGE_FETCHES, READ_TIMEOUT_SECONDS)
+    # Both topics are read in the name of one group, which permissions list.
+    options = ReadOptions(f"{topic.removesuffix(segment_topic(''))}-reader", LARGE_FETCHES, READ_TIMEOUT_SECONDS)
     try:
         for partition, record in read_range(kafka, topic, ranges, options):
             yield StoredRecord(partition, record.offset, record.key or b"", record.value)
@@ -437,6 +475,8 @@ class CheckpointStore:
         read: ReadTopic | None = None,
         rng: random.Random = random.SystemRandom(),  # noqa: B008 -- it has no state
         cpu_clock: Callable[[], float] = time.thread_time,
+        *,
+        read_segments: ReadTopic | None = None,
     ) -> None:
         """``partitions`` is the topic's partition count; ``read`` replaces reading from Kafka, ``rng`` makes unique keys."""
         self.topic = topic
@@ -445,6 +485,11 @@ class CheckpointStore:
         self._rng = rng
         self._cpu_clock = cpu_clock
         self._lines: dict[StateId, _WriterState] = {}
+        self._uploads: dict[StateId, Uploads] = {}
+        read_segments = read_segments or read or partial(read_topic, kafka, segment_topic(topic))
+        self.segments = SegmentStore(topic, self._read, read_segments)
+        #: The places that had checkpoints with segments when they were loaded, but no usable one.
+        self.lost_segments: set[StateId] = set()
 
     async def write(
         self, publisher: Publisher, place: StateId, next_offset: int, snapshot: Mapping[str, Any]
@@ -455,8 +500,12 @@ class CheckpointStore:
             PublishError: not everything was acknowledged; the previous checkpoint stays the newest.
         """
         line = self._lines.get(place) or self._new_writer(place)
+        uploads = self._uploads.setdefault(place, Uploads(self._at(place)))
         async with line.lock:
-            writing = _Writing(line, snapshot, self._cpu_clock)
+            uploads.sent_bytes = 0
+            owner = place.prefix + line.writer
+            components = await self.segments.store(publisher, uploads, owner, snapshot["components"])
+            writing = _Writing(line, {"components": components}, self._cpu_clock)
             first = line.chunks
             try:
                 await self._chunks(publisher, place, line, writing)
@@ -475,9 +524,11 @@ class CheckpointStore:
             line.slots[line.turn] = manifest.chunks()
             line.turn = 1 - line.turn
             line.known = writing.known
+            uploads.note_checkpoint(snapshot["components"])
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
-            await self._delete(publisher, place, line)
-            return CheckpointStats(writing.blocks, writing.changed, writing.bytes + len(packed), writing.cpu_seconds)
+            await self._delete(publisher, place, line, uploads)
+            size = uploads.sent_bytes + writing.bytes + len(packed)
+            return CheckpointStats(writing.blocks, writing.changed, size, writing.cpu_seconds)
 
     async def _chunks(self, publisher: Publisher, place: StateId, line: _WriterState, writing: "_Writing") -> None:
         waiting: list[tuple[Delivery, int]] = []
@@ -494,9 +545,10 @@ class CheckpointStore:
         for delivery, _ in waiting:
             await delivery
 
-    async def _delete(self, publisher: Publisher, place: StateId, line: _WriterState) -> None:
+    async def _delete(self, publisher: Publisher, place: StateId, line: _WriterState, uploads: Uploads) -> None:
         dead = [chunk_key(place, line.writer, n) for n in sorted(line.dead - line.slots[0] - line.slots[1])]
         dead += line.others[0] if line.others else []
+        dead += uploads.unneeded_links()
         await (
             await publisher.publish_records(
                 self.topic, [ProducerRecord(k, None, partition=self._at(place)) for k in dead]
@@ -504,6 +556,9 @@ class CheckpointStore:
         )
         line.dead = set()
         line.others = line.others[1:]
+        if any(map(is_link, dead)):
+            await self.segments.collect(publisher, uploads)
+        uploads.links.difference_update(dead)
 
     def _new_writer(self, place: StateId) -> _WriterState:
         line = self._lines[place] = _WriterState(f"{self._rng.getrandbits(64):016x}", self._rng.getrandbits(64))
@@ -543,13 +598,21 @@ class CheckpointStore:
     def _load(
         self, at: Mapping[StateId, int], found: Mapping[StateId, StoredCheckpoints]
     ) -> dict[StateId, dict[str, Any] | None]:
-        chosen = read_snapshots(self._read, at, found)
+        chosen = read_snapshots(self._read, at, found, self.segments)
         for place in found:
             kept = chosen[place].keys if place in chosen else frozenset()
             rest = [k for k in found[place].keys if k not in kept]
             # Nothing reads a lower generation again, and its state may have ids that were erased since.
             rest += sorted(found[place].obsolete)
             self._new_writer(place).others = [rest, sorted(kept)]
+            self._uploads[place] = Uploads(at[place])
+            self.lost_segments.discard(place)
+            if place in chosen:
+                self._uploads[place].by_segment.update(chosen[place].uploads)
+            elif any(
+                DIRECTORY in arrays for m in found[place].manifests.values() for arrays in m.manifest.arrays.values()
+            ):
+                self.lost_segments.add(place)
         return {place: chosen[place].snapshot if place in chosen else None for place in found}
 
     def ledgers(self, places: Iterable[StateId]) -> dict[StateId, tuple[int, Mapping[str, Mapping[str, int]]]]:

@@ -4,6 +4,7 @@ The stream waits while a copy is made, so it has to be fast. Writing to memory f
 later, so a `SnapshotBuffer` is allocated and touched beforehand, in the background.
 """
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import prod
@@ -41,7 +42,17 @@ class Blocks:
         return self.array[self.bounds[i] : self.bounds[i + 1]]
 
 
-State = dict[str, "NDArray[Any] | Blocks"]
+class Immutable(ABC):
+    """Bytes of a state that never change. Checkpoints recognize the object, so they neither copy nor compare them."""
+
+    size_bytes: int
+
+    @abstractmethod
+    def read(self) -> Any:
+        """Return the bytes, as a buffer."""
+
+
+State = dict[str, "NDArray[Any] | Blocks | Immutable"]
 
 
 def blocks_of(part: NDArray[Any] | Blocks) -> Blocks:
@@ -53,7 +64,7 @@ def blocks_of(part: NDArray[Any] | Blocks) -> Blocks:
     return Blocks(part, bounds, part.dtype == np.int64)
 
 
-def arrays_of(state: State) -> dict[str, NDArray[Any]]:
+def arrays_of(state: State) -> dict[str, Any]:
     """Return the arrays of a state without their division into blocks."""
     return {name: part.array if isinstance(part, Blocks) else part for name, part in state.items()}
 

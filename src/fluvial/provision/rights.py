@@ -90,6 +90,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     worker, sink, kafka = settings.worker.group, settings.sink.group, settings.kafka
     readers = {name: kafka.id(group) for name, group in READER_GROUPS.items()}
     checkpoints = kafka.topic(f"{worker}.checkpoints")
+    segments = [f"{checkpoints}.segments"] if catalog.views else []
     deployment = kafka.topic(deployment_topic(worker))
     checkpoint_readers = kafka.id(f"{checkpoints}-reader")
     erased, handled = kafka.topic(ERASED_TOPIC), kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
@@ -152,7 +153,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 _topics([*plans, *joined], "Read"),
                 _topics(worker_output, "Write"),
-                _topics([checkpoints, deployment, *starts], "Read", "Write"),
+                _topics([checkpoints, *segments, deployment, *starts], "Read", "Write"),
                 _groups([worker], "Read"),
                 _groups([checkpoint_readers, readers["topics"], *([sink] if watched else [])], "Describe"),
                 _topics([erased], "Read"),

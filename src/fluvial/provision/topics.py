@@ -71,12 +71,15 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
         "max.compaction.lag.ms": str(24 * HOUR_MS),
     }
     specs.append(topic_spec(kafka.topic(f"{worker_group}.checkpoints"), kafka, checkpoints))
+    checkpoint_spec = specs[-1]
     # A misspelled name must not create a topic with the default, because the number is hard to change later.
     if unused := kafka.unused_overrides([*(s.name for s in specs), kafka.topic(DELETIONS)]):
         raise SettingsError(
             f"kafka.topic_partitions: {unused[0]} applies to no topic",
             hint="correct the name, or move it before the patterns that include it",
         )
+    if catalog.views:
+        specs.append(replace(checkpoint_spec, name=f"{checkpoint_spec.name}.segments"))
     compacted = (
         topic_spec(kafka.topic(name), kafka, {"cleanup.policy": "compact"})
         for name in (deployment_topic(worker_group), HANDLED_DEAD_LETTERS_TOPIC, ERASED_TOPIC)

@@ -84,6 +84,9 @@ class FetchConditions:
 class SimulatedApp:
     """Replaces `BatchApp`, with its consumer and flow control. The parameters after ``group`` are those of `batch_app`."""
 
+    # A simulated restore takes no time, so no stop interrupts it.
+    should_stop = False
+
     def __init__(
         self,
         process: Process,

@@ -24,6 +24,7 @@ from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import result_target
+from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.stage_factory import StageFactory
@@ -51,6 +52,7 @@ KAFKA = KafkaSettings()
 KEYSPACE = "simulated"
 WORKERS_GROUP, SINKS_GROUP = "workers", "sinks"
 CHECKPOINTS = checkpoint_topic(WORKERS_GROUP)
+SEGMENTS = segment_topic(CHECKPOINTS)
 PARTITIONS, WORKERS, SINKS = 2, 2, 2
 REQUEST_SECONDS, RESPONSE_SECONDS, RECOVERY_SECONDS = 2.0, 3.0, 240.0
 TICK_DELAY_MS, FAR_MS = 2_000, 3_600_000
@@ -239,7 +241,7 @@ class Simulation:
         self.rng = random.Random(plan.seed + 1)  # noqa: S311 -- repeatable
         self.loop.executor_seconds = lambda: self.rng.uniform(0.001, 0.05)
         self.kafka = SimulatedKafka(self.loop, self.rng, plan.network_conditions, start_ms)
-        for name in (*deployment.schemas, CHECKPOINTS):
+        for name in (*deployment.schemas, CHECKPOINTS, SEGMENTS):
             self.kafka.create(name, PARTITIONS)
         #: The table of each topic that the sinks read.
         self.written = {p.result_topic: p.table for p in deployment.pipelines}
@@ -477,6 +479,7 @@ class Simulation:
             app=partial(SimulatedApp, process, self.kafka, self.group, self.fetching),  # type: ignore[arg-type]
             publisher=new_publisher,
             read_checkpoints=partial(self.kafka.read, CHECKPOINTS),
+            read_segments=partial(self.kafka.read, SEGMENTS),
             clock=self.loop.time,
             cpu_clock=lambda: 0.0,  # computation takes no time
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
@@ -574,6 +577,7 @@ class Simulation:
                         self.loop.call_later(fault.seconds, setattr, replica, "up", True, context=NO_PROCESS)
             case "compaction":
                 self.kafka.compact(CHECKPOINTS)
+                self.kafka.compact(SEGMENTS)
             case "bit flip":
                 self._corrupt_checkpoint()
 

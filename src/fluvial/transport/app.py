@@ -188,6 +188,8 @@ class BatchApp(faust.App):  # type: ignore[misc]
     standing_seconds: float = 0.0
     #: Topics on which agents have advanced without acknowledging anything. The watchdog empties it.
     advancing_topics: set[str]
+    #: ``positions`` sets this when it makes progress. At its time limit, it is then cancelled and awaited again.
+    is_restoring: bool = False
     #: Whether a regular stop leaves the group. A static member that does not leave keeps its partitions for the session.
     leaves_group: bool = True
     instance_id: str | None = None

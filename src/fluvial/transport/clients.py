@@ -12,7 +12,7 @@ from fluvial.transport.publisher import Publisher
 
 @dataclass(frozen=True, slots=True)
 class Clients:
-    """``read_checkpoints`` replaces reading the checkpoint topic; ``cpu_clock`` has the CPU seconds of the thread."""
+    """The ``read_`` functions replace reading the checkpoint topics; ``cpu_clock`` has the CPU seconds of the thread."""
 
     app: Callable[..., BatchApp] = batch_app
     publisher: Callable[..., Publisher] = Publisher
@@ -20,6 +20,7 @@ class Clients:
     clock: Callable[[], float] = time.monotonic
     cpu_clock: Callable[[], float] = time.thread_time
     rng: random.Random = random.SystemRandom()  # noqa: RUF009 -- it has no state
+    read_segments: Callable[[Mapping[int, tuple[int, int | None]]], Iterator[Any]] | None = None
 
 
 DEFAULT_CLIENTS = Clients()

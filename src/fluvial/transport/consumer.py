@@ -85,6 +85,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         self.stop_flow()
         limit = 0.95 * self.app.conf.broker_request_timeout
         self.app.assignments += 1
+        self.app.is_restoring = False
         generation = self._generation
         try:
             async with asyncio.timeout(limit):
@@ -93,6 +94,10 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         except IllegalStateError:
             raise  # another rebalance has started, so Faust repeats the recovery
         except TimeoutError:
+            if self.app.is_restoring:
+                # Faust's limit cannot be extended, but a new recovery has a new one.
+                self.app.tables.recovery.signal_recovery_start.set()
+                raise IllegalStateError("the state is still being restored") from None
             await self.app.fail_stop(
                 TransportError(
                     f"finding the positions of {len(self.assignment())} partitions took more than {limit:.0f} s",

@@ -30,13 +30,14 @@ from fluvial.stream_apps.operators.protocol import (
     TopicColumns,
     ViewChanges,
 )
+from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.changes import Failure
 from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
 from fluvial.stream_apps.operators.views.tables import StoredTable
-from fluvial.stream_apps.operators.views.workspace import ViewResourceError, open_workspace
+from fluvial.stream_apps.operators.views.workspace import open_workspace
 from fluvial.transport.dead_letters import DeadLetter, name_pipelines
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs

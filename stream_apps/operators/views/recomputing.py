@@ -24,6 +24,7 @@ from fluvial.plan.views.nodes import (
     is_time,
 )
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,
     Failure,
@@ -43,7 +44,6 @@ from fluvial.stream_apps.operators.views.store import Store
 from fluvial.stream_apps.operators.views.workspace import (
     MEMORY_HINT,
     ExpressionError,
-    ViewResourceError,
     Workspace,
     format_rows,
     select_list,

@@ -9,7 +9,9 @@ import pyarrow as pa
 import pyarrow.ipc
 from numpy.typing import NDArray
 
-from fluvial.stream_apps.operators.views.workspace import Workspace
+from fluvial.engine.snapshots import Immutable
+from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.operators.views.workspace import Workspace, open_workspace
 
 MOST_BYTES_IN_MEMORY = 64 << 10
 
@@ -27,31 +29,46 @@ def deserialize_rows(content: Any) -> pa.Table:
     return pa.ipc.open_stream(content).read_all()
 
 
-class Segment:
+class Segment(Immutable):
     """Its file is deleted with this object."""
 
     def __init__(self, workspace: Workspace, content: pa.Buffer) -> None:
-        self.size_bytes: int = content.size
+        self.size_bytes = content.size
+        self._cache = workspace.cache
         self._content: pa.Buffer | Path = content
-        if content.size > MOST_BYTES_IN_MEMORY:
-            self._content = workspace.write_file(content)
-            weakref.finalize(self, workspace.remove_file, self._content)
+        if self.is_small and workspace.small_segments.reserve(content.size):
+            weakref.finalize(self, workspace.small_segments.release, content.size)
+        else:
+            self._content = self._cache.write_file(content)
+            weakref.finalize(self, self._cache.remove_file, self._content, content.size)
 
     @classmethod
-    def of_state(cls, workspace: Workspace, array: NDArray[Any]) -> "Segment":
+    def of_state(cls, workspace: Workspace, state: NDArray[Any] | Immutable) -> "Segment":
         """Return the segment whose `state` this is."""
-        return cls(workspace, pa.py_buffer(array.tobytes()))
+        if isinstance(state, Segment):
+            return state
+        return cls(workspace, pa.py_buffer(state.read() if isinstance(state, Immutable) else state.tobytes()))
 
-    def state(self) -> NDArray[np.uint8]:
-        """Return its bytes for a checkpoint."""
-        return np.frombuffer(self._map(), np.uint8)
+    @property
+    def is_small(self) -> bool:
+        """Whether it is not worth a file, nor an upload of its own."""
+        return self.size_bytes <= MOST_BYTES_IN_MEMORY
+
+    def state(self) -> NDArray[np.uint8] | Immutable:
+        """Return its part of a checkpoint."""
+        return np.frombuffer(self.read(), np.uint8) if self.is_small else self
 
     def open(self) -> pa.Table:
         """Return its rows. Only the pages that are used are read, and they count as memory until the rows are dropped."""
-        return deserialize_rows(self._map())
+        return deserialize_rows(self.read())
 
-    def _map(self) -> pa.Buffer:
-        if not isinstance(self._content, Path):
-            return self._content
-        with pa.memory_map(str(self._content)) as file:
-            return file.read_buffer()
+    def read(self) -> pa.Buffer:
+        if isinstance(self._content, Path):
+            return self._cache.map_file(self._content, self.size_bytes)
+        return self._content
+
+
+def cache_segment(settings: WorkerSettings, content: bytes) -> Segment:
+    """Keep a segment of a checkpoint in the workspace of this process."""
+    workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
+    return Segment(workspace, pa.py_buffer(content))

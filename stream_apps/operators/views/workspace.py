@@ -1,31 +1,22 @@
 """What the views of one process share: a database, a folder for their rows, and the limits of both."""
 
-import shutil
-import tempfile
 import threading
-import weakref
 from collections.abc import Mapping, Sequence
 from functools import cache
-from itertools import count
 from pathlib import Path
 from typing import Any
 
 import duckdb
 import pyarrow as pa
 
-from fluvial.errors import FluvialError
 from fluvial.plan.views.database import open_database
+from fluvial.stream_apps.operators.views.cache import Budget, DiskCache, ViewResourceError
 
 # Arrow would lose values of these types, so they pass between nodes as text.
 _TEXT_TYPES = ("ENUM(", "UNION(", "VARIANT", "BIGNUM", "UHUGEINT", "TIME WITH TIME ZONE", "GEOMETRY")
 # Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
 _SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
 MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fluvial explain` shows them"
-DISK_HINT = "free space in worker.view_cache_dir, raise worker.view_disk_mb, or start further workers"
-
-
-class ViewResourceError(FluvialError):
-    """A view needs more memory or disk than the worker has."""
 
 
 class ExpressionError(Exception):
@@ -53,43 +44,21 @@ class _Slot:
 
 
 class Workspace:
-    """Thread-safe. The folder is a cache: checkpoints have all rows, and it is deleted with this object."""
+    """Thread-safe.
+
+    Attributes:
+        memory_bytes: the limit. DuckDB gets three eighths, and small segments a sixteenth. The rest is for the rows of the two
+            refreshes that a worker runs at a time.
+    """
 
     def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="fluvial-views-", dir=parent))
-        weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
+        self.cache = DiskCache(parent, disk_bytes)
         self.memory_bytes = memory_bytes
-        self._disk_bytes = disk_bytes
-        self._file_sizes: dict[Path, int] = {}
-        self._file_numbers = count()
-        self._database = open_database(memory_bytes // 4, str(self.folder / "spill"))
+        self.small_segments = Budget(memory_bytes // 16)
+        # It must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
+        self._database = open_database(3 * memory_bytes // 8)
         self._threads = threading.local()
         self._arrow_types: dict[str, pa.DataType] = {}
-
-    def write_file(self, content: pa.Buffer) -> Path:
-        """Store bytes until `remove_file`.
-
-        Raises:
-            ViewResourceError: the disk is full, or the limit is reached.
-        """
-        if sum(self._file_sizes.copy().values()) + content.size > self._disk_bytes:
-            raise ViewResourceError(
-                f"views need more than {self._disk_bytes >> 20} MB in {self.folder}", hint=DISK_HINT
-            )
-        path = self.folder / f"{next(self._file_numbers)}.arrow"
-        try:
-            path.write_bytes(content)
-        except OSError as error:
-            raise ViewResourceError(
-                f"cannot write the rows of views to {path}: {error.strerror}", hint=DISK_HINT
-            ) from None
-        self._file_sizes[path] = content.size
-        return path
-
-    def remove_file(self, path: Path) -> None:
-        """Delete a file of `write_file`."""
-        path.unlink(missing_ok=True)
-        del self._file_sizes[path]
 
     def schema_of(self, columns: Sequence[str], types: Mapping[str, str]) -> pa.Schema:
         """Return the schema in which `run` returns columns."""

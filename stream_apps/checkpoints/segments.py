@@ -1,0 +1,307 @@
+"""The segments of checkpoints: large parts of a state that never change, and so are uploaded once.
+
+Their bytes are in a topic of their own, which only a recovery reads. In a snapshot, a *directory* takes their place. That is an
+ordinary array, so the manifest does not grow with each segment.
+
+Writers share segments, so that a rebalance repeats no upload. Like a file, a segment exists as long as it has a *link*. Links are
+records of the checkpoint topic, whose order settles races between a partition's former and current owner:
+
+    upload     write a link, then an entry of the inventory, then the pieces
+    adopt      write a link, then read the topic; if the link that led to the segment is gone by then, upload it anew
+    collect    read the topic, and delete the pieces and then the entry of each segment that has no link
+"""
+
+import asyncio
+import json
+import threading
+import zlib
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary, WeakValueDictionary
+
+import numpy as np
+
+from fluvial.engine.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
+from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
+
+# The array of a component that lists its segments, as JSON.
+DIRECTORY = ":segments"
+# Before compression. It is part of the format.
+PIECE_BYTES = 512 << 10
+IN_FLIGHT_BYTES = 16 << 20
+_LINK = b"|@"
+_ENTRY = b"segment|"
+
+_Read = Callable[[Mapping[int, tuple[int, int | None]]], Iterator[Any]]
+_Components = Mapping[str, Mapping[str, Any]]
+
+
+def segment_topic(checkpoint_topic: str) -> str:
+    """Return the topic with the segments of a checkpoint topic. Both have the same number of partitions."""
+    return f"{checkpoint_topic}.segments"
+
+
+def is_link(key: bytes) -> bool:
+    """Return whether a key of the checkpoint topic is that of a link."""
+    return _LINK in key
+
+
+class SegmentInMemory(Immutable):
+    """A downloaded segment, for readers without a disk cache."""
+
+    def __init__(self, content: bytes) -> None:
+        self.size_bytes = len(content)
+        self._content = content
+
+    def read(self) -> bytes:
+        return self._content
+
+
+class Upload(NamedTuple):
+    """A segment in Kafka. Its name is ``<writer>-<number>-<bytes>``; ``owner`` begins the keys of a writer with a link to it."""
+
+    name: str
+    checksum: int
+    owner: str
+
+    @property
+    def link(self) -> bytes:
+        """The key of that link."""
+        return _link_key(self.owner, self.name)
+
+
+@dataclass(slots=True)
+class Uploads:
+    """What a worker knows about the segments of one state, through all of its assignments.
+
+    Attributes:
+        partition: that of both topics.
+        links: those that it has written and not deleted.
+        needed_links: those of its last two checkpoints.
+        sent_bytes: what the current checkpoint has uploaded.
+    """
+
+    partition: int
+    by_segment: WeakKeyDictionary[Immutable, Upload] = field(default_factory=WeakKeyDictionary)
+    links: set[bytes] = field(default_factory=set)
+    needed_links: deque[set[bytes]] = field(default_factory=lambda: deque(maxlen=2))
+    sent_bytes: int = 0
+
+    def note_checkpoint(self, components: _Components) -> None:
+        """Note that the manifest of a snapshot has been written."""
+        self.needed_links.append({self.by_segment[segment].link for segment in _segments_of(components)})
+
+    def unneeded_links(self) -> list[bytes]:
+        """Return the links to delete."""
+        return sorted(self.links.difference(*self.needed_links))
+
+    def forget_unlinked(self, existing_keys: set[bytes]) -> None:
+        """Forget the uploads whose links another worker has deleted, so that they are repeated."""
+        for segment, upload in list(self.by_segment.items()):
+            if upload.link not in existing_keys:
+                del self.by_segment[segment]
+
+
+class _Inventory:
+    """Follows the links and entries in one partition of the checkpoint topic.
+
+    It keeps a key whose tombstone Kafka has compacted away between two reads. That only postpones a deletion.
+    """
+
+    def __init__(self, read: _Read, partition: int) -> None:
+        self._read = read
+        self._partition = partition
+        self._next_offset = 0
+        self._keys: set[bytes] = set()
+        self._lock = threading.Lock()
+
+    def read_keys(self) -> set[bytes]:
+        """Return the keys that exist now. Blocking."""
+        with self._lock:
+            for record in self._read({self._partition: (self._next_offset, None)}):
+                if record.value is None:
+                    self._keys.discard(record.key)
+                elif is_link(record.key) or record.key.startswith(_ENTRY):
+                    self._keys.add(record.key)
+                self._next_offset = record.offset + 1
+            return self._keys.copy()
+
+
+class SegmentStore:
+    """Uploads, downloads and deletes segments, with a few of them in memory at a time.
+
+    Attributes:
+        keep: stores the bytes of a downloaded segment.
+    """
+
+    def __init__(self, checkpoint_topic: str, read_checkpoints: _Read, read_segments: _Read) -> None:
+        self.keep: Callable[[bytes], Immutable] = SegmentInMemory
+        self._checkpoint_topic = checkpoint_topic
+        self._topic = segment_topic(checkpoint_topic)
+        self._read_checkpoints = read_checkpoints
+        self._read_segments = read_segments
+        self._numbers = count()
+        self._inventories: dict[int, _Inventory] = {}
+        # A recovery that a rebalance has interrupted does not download these again.
+        self._downloaded = WeakValueDictionary[str, Immutable]()
+
+    async def store(self, publisher: Publisher, uploads: Uploads, owner: str, components: _Components) -> _Components:
+        """Return components with directories instead of segments, when Kafka has these and a writer's links to them.
+
+        What a failed or cancelled call has uploaded is not uploaded again.
+        """
+        segments = _segments_of(components)
+        if not segments:
+            return components
+        await self._adopt(publisher, uploads, owner, segments)
+        await self._upload(publisher, uploads, owner, [one for one in segments if one not in uploads.by_segment])
+        return {name: {**part, "arrays": _with_directory(part["arrays"], uploads)} for name, part in components.items()}
+
+    async def _adopt(self, publisher: Publisher, uploads: Uploads, owner: str, segments: Sequence[Immutable]) -> None:
+        adopted = {
+            segment: upload._replace(owner=owner)
+            for segment in segments
+            if (upload := uploads.by_segment.get(segment)) is not None and upload.owner != owner
+        }
+        if not adopted:
+            return
+        links = [upload.link for upload in adopted.values()]
+        uploads.links.update(links)
+        await _write_keys(publisher, self._checkpoint_topic, uploads.partition, links, b"1")
+        # From the start of the topic, because here no deletion may be missed.
+        inventory = self._inventories[uploads.partition] = _Inventory(self._read_checkpoints, uploads.partition)
+        uploads.forget_unlinked(await asyncio.to_thread(inventory.read_keys))
+        uploads.by_segment.update({one: upload for one, upload in adopted.items() if one in uploads.by_segment})
+
+    async def _upload(self, publisher: Publisher, uploads: Uploads, owner: str, segments: Sequence[Immutable]) -> None:
+        writer = owner.rpartition("|")[2]
+        names = [f"{writer}-{next(self._numbers)}-{segment.size_bytes}" for segment in segments]
+        links = [_link_key(owner, name) for name in names]
+        entries = [_ENTRY + name.encode() for name in names]
+        uploads.links.update(links)
+        await _write_keys(publisher, self._checkpoint_topic, uploads.partition, [*links, *entries], b"1")
+        in_flight = deque[tuple[Immutable, Upload, Delivery]]()
+
+        async def wait_until(most_bytes: int) -> None:
+            while sum(segment.size_bytes for segment, _, _ in in_flight) > most_bytes:
+                segment, upload, delivery = in_flight.popleft()
+                await delivery
+                uploads.by_segment[segment] = upload
+
+        for segment, name in zip(segments, names, strict=True):
+            pieces, checksum = await asyncio.to_thread(_pack, segment)
+            records = [
+                ProducerRecord(key, piece, partition=uploads.partition)
+                for key, piece in zip(_piece_keys(name), pieces, strict=True)
+            ]
+            delivery = await publisher.publish_records(self._topic, records)
+            in_flight.append((segment, Upload(name, checksum, owner), delivery))
+            uploads.sent_bytes += sum(map(len, pieces))
+            await wait_until(IN_FLIGHT_BYTES)
+        await wait_until(0)
+        # If a successor has deleted these entries meanwhile, nobody would find the pieces that were written afterwards.
+        await _write_keys(publisher, self._checkpoint_topic, uploads.partition, entries, b"1")
+
+    async def collect(self, publisher: Publisher, uploads: Uploads) -> None:
+        """Delete the segments without links, of all states that share a partition of the topics with this one."""
+        partition = uploads.partition
+        inventory = self._inventories.setdefault(partition, _Inventory(self._read_checkpoints, partition))
+        keys = await asyncio.to_thread(inventory.read_keys)
+        uploads.forget_unlinked(keys)
+        links = set(filter(is_link, keys))
+        entries = sorted(keys - links - {_ENTRY + link.partition(_LINK)[2] for link in links})
+        pieces = [key for entry in entries for key in _piece_keys(entry.removeprefix(_ENTRY).decode())]
+        await _write_keys(publisher, self._topic, partition, pieces, None)
+        await _write_keys(publisher, self._checkpoint_topic, partition, entries, None)
+
+    def download(self, partition: int, uploads: Iterable[Upload]) -> dict[str, Immutable]:
+        """Return segments by name, without those that are missing or damaged. Blocking.
+
+        Raises:
+            CheckpointError: the topic cannot be read.
+        """
+        checksums = {upload.name: upload.checksum for upload in uploads}
+        segments = {name: segment for name in checksums if (segment := self._downloaded.get(name)) is not None}
+        names_by_key = {key: name for name in checksums.keys() - segments.keys() for key in _piece_keys(name)}
+        pieces: dict[bytes, bytes] = {}
+        for record in self._read_segments({partition: (0, None)}) if names_by_key else ():
+            if record.value is None or (name := names_by_key.pop(record.key, None)) is None:
+                continue
+            pieces[record.key] = record.value
+            keys = _piece_keys(name)
+            if all(key in pieces for key in keys):
+                content = _unpack([pieces.pop(key) for key in keys], _size_of(name), checksums[name])
+                if content is not None:
+                    segments[name] = self._downloaded[name] = self.keep(content)
+            if not names_by_key:
+                break
+        return segments
+
+
+def pop_directory(arrays: dict[str, Any], owner: str) -> dict[str, Upload]:
+    """Remove the directory from the arrays of a component, and return its segments by their names in the state."""
+    directory = json.loads(arrays.pop(DIRECTORY).tobytes()) if DIRECTORY in arrays else {}
+    return {part: Upload(name, checksum, owner) for part, (name, checksum) in directory.items()}
+
+
+def _with_directory(arrays: Mapping[str, Any], uploads: Uploads) -> Mapping[str, Any]:
+    stored = {name: uploads.by_segment[part] for name, part in arrays.items() if isinstance(part, Immutable)}
+    if not stored:
+        return arrays
+    directory = json.dumps({name: (upload.name, upload.checksum) for name, upload in stored.items()})
+    others = {name: part for name, part in arrays.items() if name not in stored}
+    return others | {DIRECTORY: np.frombuffer(directory.encode(), np.uint8)}
+
+
+def _segments_of(components: _Components) -> list[Immutable]:
+    parts = (part for component in components.values() for part in component["arrays"].values())
+    return [part for part in parts if isinstance(part, Immutable)]
+
+
+def _link_key(owner: str, name: str) -> bytes:
+    return owner.encode() + _LINK + name.encode()
+
+
+def _size_of(name: str) -> int:
+    return int(name.rpartition("-")[2])
+
+
+def _piece_keys(name: str) -> list[bytes]:
+    return [f"{name}|{begin}".encode() for begin in range(0, _size_of(name), PIECE_BYTES)]
+
+
+def _pack(segment: Immutable) -> tuple[list[bytes], int]:
+    """Return the compressed pieces of a segment, and their checksum."""
+    content = np.frombuffer(segment.read(), np.uint8)
+    begins = range(0, len(content), PIECE_BYTES)
+    pieces = [pack_block(content[begin : begin + PIECE_BYTES], shuffled=False) for begin in begins]
+    return pieces, _compute_checksum(pieces)
+
+
+def _unpack(pieces: Sequence[bytes], size: int, checksum: int) -> bytes | None:
+    """Return the bytes of a segment; None if it is damaged."""
+    if _compute_checksum(pieces) != checksum:
+        return None
+    content = np.empty(size, np.uint8)
+    for begin, piece in zip(range(0, size, PIECE_BYTES), pieces, strict=True):
+        unpack_block(piece, content[begin : begin + PIECE_BYTES], shuffled=False)
+    return content.tobytes()
+
+
+def _compute_checksum(pieces: Iterable[bytes]) -> int:
+    checksum = 0
+    for piece in pieces:
+        checksum = zlib.crc32(piece, checksum)
+    return checksum
+
+
+async def _write_keys(
+    publisher: Publisher, topic: str, partition: int, keys: Sequence[bytes], value: bytes | None
+) -> None:
+    if keys:
+        records = [ProducerRecord(key, value, partition=partition) for key in keys]
+        await (await publisher.publish_records(topic, records))

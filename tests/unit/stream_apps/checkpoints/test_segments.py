@@ -1,0 +1,158 @@
+"""Segments are uploaded once, survive former owners, and are deleted when no checkpoint needs them."""
+
+import asyncio
+import random
+from functools import partial
+
+import pytest
+
+from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.segments import SegmentInMemory, segment_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
+
+HERE = StateId("readings", 0, 0)
+CHECKPOINTS = "checkpoints"
+SEGMENTS = segment_topic(CHECKPOINTS)
+
+
+class Kafka:
+    """Both topics, compacted at once but for their tombstones, and a publisher."""
+
+    def __init__(self):
+        self.topics = {CHECKPOINTS: {}, SEGMENTS: {}}
+        self.offset = 0
+        self.uploaded_pieces = 0
+        self.interruptions = {}
+
+    async def publish_records(self, topic, records):
+        for record in records:
+            if interrupt := self.interruptions.pop(self.offset, None):
+                await interrupt()
+            self.topics[topic][record.key] = StoredRecord(0, self.offset, record.key, record.value)
+            self.offset += 1
+            self.uploaded_pieces += topic == SEGMENTS and record.value is not None
+        return asyncio.gather()
+
+    def read(self, topic, spans):
+        first, _ = spans.get(0, (self.offset, None))
+        return (record for record in sorted(self.topics[topic].values()) if record.offset >= first)
+
+    def pieces(self):
+        return [record for record in self.topics[SEGMENTS].values() if record.value is not None]
+
+
+class Owner:
+    """A worker that has loaded the partition."""
+
+    def __init__(self, kafka, place=HERE):
+        self._kafka = kafka
+        self._place = place
+        self.store = CheckpointStore(
+            KafkaSettings(),
+            CHECKPOINTS,
+            1,
+            partial(kafka.read, CHECKPOINTS),
+            read_segments=partial(kafka.read, SEGMENTS),
+        )
+        snapshot = self.store.load([place]).get(place)
+        self.segments = snapshot["components"]["view"]["arrays"] if snapshot else {}
+
+    async def checkpoint(self, offset, names):
+        self.segments = {name: self.segments.get(name) or SegmentInMemory(name.encode()) for name in names}
+        await self.store.write(self._kafka, self._place, offset, {"components": {"view": {"arrays": self.segments}}})
+
+    def write(self, offset, names):
+        asyncio.run(self.checkpoint(offset, names))
+
+    def content(self):
+        return b"".join(segment.read() for segment in self.segments.values())
+
+
+@pytest.fixture
+def kafka():
+    return Kafka()
+
+
+def test_segment_is_uploaded_once_through_rebalances_and_takeovers(kafka):
+    owner = Owner(kafka)
+    owner.write(1, "ab")
+    owner.segments["a"].read = lambda: pytest.fail("an uploaded segment was read again")
+    owner.write(2, "abc")
+    owner.store.renew(HERE)
+    owner.write(3, "abc")
+    successor = Owner(kafka)
+    for offset in (4, 5):
+        successor.write(offset, "acd")
+    assert kafka.uploaded_pieces == 4
+    assert len(kafka.pieces()) == 3
+    assert Owner(kafka).content() == b"acd"
+
+
+def test_records_stay_small_with_large_and_with_many_segments(kafka):
+    owner = Owner(kafka)
+    owner.segments["0"] = SegmentInMemory(random.Random(1).randbytes(1_200_000))
+    owner.write(1, map(str, range(300)))
+    assert Owner(kafka).content() == owner.content()
+    assert max(len(record.value) for record in kafka.pieces()) < 1_000_000
+    assert max(len(record.value) for key, record in kafka.topics[CHECKPOINTS].items() if b"manifest" in key) < 300
+
+
+@pytest.mark.parametrize("records", range(14))
+@pytest.mark.parametrize("interrupted", ["former", "successor"])
+def test_former_owner_cannot_delete_what_its_successor_needs(kafka, interrupted, records):
+    former = Owner(kafka)
+    former.write(1, "ab")
+    successor = Owner(kafka)
+    former.write(2, "x")
+    writes = {"former": partial(former.checkpoint, 3, "y"), "successor": partial(successor.checkpoint, 9, "abc")}
+    first = writes.pop(interrupted)
+    [kafka.interruptions[kafka.offset + records]] = writes.values()
+    asyncio.run(first())
+    if kafka.interruptions:
+        asyncio.run(kafka.interruptions.popitem()[1]())
+    former.write(4, "z")
+    assert Owner(kafka).content() == b"abc"
+
+
+@pytest.mark.parametrize("records", range(10))
+def test_crash_leaves_a_checkpoint_and_no_garbage(kafka, records):
+    async def crash():
+        raise ConnectionError
+
+    owner = Owner(kafka)
+    owner.write(1, "ab")
+    owner.write(2, "ac")
+    kafka.interruptions[kafka.offset + records] = crash
+    with pytest.raises(ConnectionError):
+        owner.write(3, "ad")
+    successor = Owner(kafka)
+    assert successor.content() in (b"ac", b"ad")
+    for offset in (4, 5):
+        successor.write(offset, "a")
+    assert len(kafka.pieces()) == 1
+
+
+@pytest.mark.parametrize("value", [None, b"damaged"])
+def test_damaged_segment_is_never_used(kafka, value):
+    owner = Owner(kafka)
+    owner.write(1, "a")
+    owner.write(2, "ab")
+    older, newer = kafka.pieces()
+    kafka.topics[SEGMENTS][newer.key] = newer._replace(value=value)
+    assert Owner(kafka).content() == b"a"
+    kafka.topics[SEGMENTS][older.key] = older._replace(value=value)
+    assert Owner(kafka).store.lost_segments == {HERE}
+
+
+def test_new_generation_deletes_the_segments_of_the_old_one(kafka):
+    Owner(kafka).write(1, "ab")
+    Owner(kafka, StateId(HERE.topic, 0, 1)).write(1, "")
+    assert kafka.pieces() == []
+
+
+def test_ledgers_and_repeated_loads_read_no_segments(kafka):
+    Owner(kafka).write(7, "ab")
+    owner = Owner(kafka)
+    del kafka.topics[SEGMENTS]
+    assert owner.store.ledgers([HERE]) == {HERE: (7, {})}
+    assert owner.store.load([HERE])[HERE]["components"]["view"]["arrays"] == owner.segments
