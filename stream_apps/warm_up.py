@@ -22,6 +22,7 @@ from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.pipelines import Declaration
 from fluvial.declare.windows import Tumbling
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.flush import Flush, FlushReason
@@ -33,8 +34,9 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import JoinStep
+from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.format import block_hashes
-from fluvial.stream_apps.encoding import TopicEncoders, encode_output
+from fluvial.stream_apps.encoding import TopicEncoders, encode_changes, encode_output
 from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.matching import join_events, left_events, right_events
 from fluvial.stream_apps.placement import Partitioning, key_fields
@@ -42,16 +44,26 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.fetch import compile_kernels
 from fluvial.transport.gapless import compile_partitioner
+from fluvial.transport.messages import PlainRecord, columns_of
 
 log = logging.getLogger(__name__)
 
 # An event, one that closes its windows, and a late one.
 TIMES = (0, 10**12, 0)
+SAMPLE_VIEW = """
+CREATE TABLE samples (id BIGINT NOT NULL, event_time TIMESTAMPTZ NOT NULL, label VARCHAR)
+WITH (key = 'id', time = 'event_time');
+CREATE MATERIALIZED VIEW gaps AS
+SELECT id, label, [label] AS labels, median(gap) AS typical, [median(gap)] AS listed
+FROM (SELECT *, epoch(event_time - lag(event_time) OVER (PARTITION BY id ORDER BY event_time)) AS gap FROM samples)
+GROUP BY id, label;
+"""
 
 
 def compile_all(catalog: Catalog) -> None:
-    """Like `compile_declared`, and also all built-in aggregates, so that no other combination of them has to wait later."""
+    """Like `compile_declared`, and also views and all built-in aggregates, so that no other declaration has to wait later."""
     compile_declared(catalog)
+    compile_views()
     compile_built_in_aggregates()
 
 
@@ -88,10 +100,11 @@ def warm_up(
     writers: TopicEncoders,
     partitions: Mapping[str, int],
     key_field: Mapping[str, str],
+    settings: WorkerSettings | None = None,
 ) -> None:
     """Process some generated records of each topic; nothing is read or published. The mappings are by topic. Blocking."""
     with announced_compilation(log.info):
-        _process_samples(plans, schemas, writers, partitions, key_field)
+        _process_samples(plans, schemas, writers, partitions, key_field, settings)
 
 
 @contextmanager
@@ -150,7 +163,10 @@ def _process_samples(
     writers: TopicEncoders,
     partitions: Mapping[str, int],
     key_field: Mapping[str, str],
+    settings: WorkerSettings | None = None,
 ) -> None:
+    if any(plan.views for plan in plans.values()):
+        compile_views(settings)
     for topic, plan in plans.items():
         schema = schemas[topic]
         try:
@@ -166,6 +182,8 @@ def _process_samples(
                 max_ahead_ms=0,
                 upstream_partitions=plan.upstream_partitions(partitions),
                 partitioning=Partitioning(key_field[topic], partitions[topic]) if topic in key_field else None,
+                partitions=partitions,
+                settings=settings,
             )
             for _ in range(2)
         )
@@ -179,6 +197,24 @@ def _process_samples(
                 block_hashes(blocks_of(part), seed=1)
             component["arrays"] = arrays_of(component["arrays"])
         restarted.restore(snapshot)
+
+
+def compile_views(settings: WorkerSettings | None = None) -> None:
+    """Fill the cache with the kernels of a refresh, which are the same for all views.
+
+    Those of the user are not refreshed: between generated times, one that fills gaps would have billions of rows.
+    """
+    catalog = Catalog([Declaration.from_sql(SAMPLE_VIEW)])
+    plan = catalog.plans()["samples"]
+    schema = catalog.schema_of(plan.topic)
+    limit = DeadLetterLimit(ratio=1.0, run=len(TIMES) + 1)
+    decoder = Decoder(schema, StaticSchemas({1: schema}))
+    stage = PartitionStage(plan, 0, decoder, limit=limit, max_ahead_ms=0, settings=settings)
+    stage.process(_records(plan, schema))
+    [mark] = stage.flush(Flush(FlushReason.END_OF_RUN)).marks
+    record = PlainRecord(stage.next_offset, 0, mark.key, None, tuple(mark.headers))
+    [changes] = stage.process(columns_of(plan.topic, 0, [record], record.offset + 1)).views
+    list(encode_changes(changes, Encoder(catalog.schema_of(changes.view.result_topic), 1)))
 
 
 def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:

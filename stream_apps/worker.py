@@ -20,6 +20,8 @@ from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.errors import FluvialError
+from fluvial.plan.steps import Step
+from fluvial.plan.views.planned import ViewStep
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission
 from fluvial.stream_apps.assignment import Assignment
@@ -435,10 +437,20 @@ class Worker:
 
     async def publish_open_rows(self) -> None:
         """Publish an early row of every open window, at the end of a bounded run."""
+        await self._flush_all(Step)
+
+    async def mark_dirty_views(self) -> bool:
+        """Write a mark into each partition that has dirty rows of a view; return whether there was any."""
+        return await self._flush_all(ViewStep)
+
+    async def _flush_all(self, kind: type[Step]) -> bool:
+        has_marks = False
         for state in list(self._states.values()):
             async with state.lock:
-                rows = await self._in_thread(state.stage.flush, Flush(FlushReason.END_OF_RUN))
-                await self._publish_and_wait(await self._in_thread(self._encode, state.stage, rows))
+                output = await self._in_thread(state.stage.flush, Flush(FlushReason.END_OF_RUN), kind)
+                has_marks |= bool(output.marks)
+                await self._publish_and_wait(await self._in_thread(self._encode, state.stage, output))
+        return has_marks
 
     async def checkpoint(self) -> None:
         """Write a checkpoint of every partition that has advanced."""

@@ -311,6 +311,7 @@ def _cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
             )  # fmt: skip
         present = [p for p in catalog.pipelines if p.table.name not in missing]
         specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in present]
+        specs += [table_spec(view, catalog.schema_of(view.result_topic)) for view in catalog.views]
         found = [ensure_keyspace(session, settings.cassandra), *(verify_table(session, keyspace, s) for s in specs)]
         yield from _findings("tables", found)
         yield from check_readability(session, settings, catalog)

@@ -20,7 +20,6 @@ from fluvial.errors import FluvialError, TransportError
 from fluvial.monitoring.servers import unreachable
 from fluvial.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import plan_topics
 from fluvial.producers.external.names import copier_id, letter_topic
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC
@@ -321,10 +320,15 @@ class PipelineObserver:
         self._settings = settings
         self._wall_ms = wall_ms
         pipelines = catalog.select(settings.worker.pipelines)
-        self._plans = plan_topics(pipelines)
+        self._plans = catalog.plans(settings.worker.pipelines)
         self._routes = tuple(
             PipelineRoute(p.name, p.source, p.result_topic, f"{p.source}.late", f"{p.source}.dead-letter", p.table.name)
             for p in pipelines
+        )
+        self._routes += tuple(
+            PipelineRoute(view.name, topic, view.result_topic, f"{topic}.late", f"{topic}.dead-letter", view.name)
+            for view in catalog.select_views(settings.worker.pipelines)
+            for topic in view.topics.values()
         )
         self._checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         own_topics = {*self._plans, *(w.result_topic for w in self._routes)}
@@ -334,7 +338,8 @@ class PipelineObserver:
         }
         self._roles[self._checkpoints] = "checkpoints"
         with_rules = {rule.pipeline for rule in catalog.alerts} & {p.name for p in pipelines}
-        written = [w.result_topic for w in self._routes] + ([settings.kafka.topic(ALERTS_TOPIC)] if with_rules else [])
+        written = list(dict.fromkeys(route.result_topic for route in self._routes))
+        written += [settings.kafka.topic(ALERTS_TOPIC)] if with_rules else []
         written += [settings.kafka.topic(READINGS_TOPIC)] if settings.sink.raw_readings else []
         self._reads = {settings.worker.group: tuple(self._plans), settings.sink.group: tuple(written)}
         self._group_roles = {settings.worker.group: "worker", settings.sink.group: "sink"}

@@ -12,7 +12,7 @@ from fluvial.plan.drafts import Placement, Workload
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.planner import STEP_PASSES
 from fluvial.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, Step, WindowStep
-from fluvial.plan.views.planned import PlannedView
+from fluvial.plan.views.planned import PlannedView, ViewStep
 
 
 @dataclass(frozen=True)
@@ -35,6 +35,16 @@ class TopicPlan:
     def pipelines(self) -> tuple[PlannedPipeline, ...]:
         """The pipelines that aggregate its events."""
         return tuple(step.pipeline for step in self.steps if isinstance(step, WindowStep))
+
+    @cached_property
+    def views(self) -> tuple[PlannedView, ...]:
+        """The views that read it."""
+        return tuple(step.view for step in self.steps if isinstance(step, ViewStep))
+
+    @property
+    def needs_ticks(self) -> bool:
+        """Whether it is an event topic whose time must advance without events. Views close no windows."""
+        return self.upstream is None and len(self.steps) > len(self.views)
 
     @cached_property
     def forwards(self) -> Mapping[str, tuple[PlannedRekey, ...]]:

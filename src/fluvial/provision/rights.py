@@ -20,7 +20,6 @@ from fluvial.declare.lookups import starts_topic
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.provision.tables import DDL_SECONDS, CqlSession
@@ -85,7 +84,8 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         PipelineError: the settings name an unknown pipeline.
     """
     pipelines = catalog.select(settings.worker.pipelines)
-    plans = plan_topics(pipelines, catalog.alerts)
+    pipelines_and_views = catalog.select_results(settings.worker.pipelines)
+    plans = catalog.plans(settings.worker.pipelines)
     names = {t.name: t.role for t in catalog.topics}
     worker, sink, kafka = settings.worker.group, settings.sink.group, settings.kafka
     readers = {name: kafka.id(group) for name, group in READER_GROUPS.items()}
@@ -95,7 +95,8 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     checkpoint_readers = kafka.id(f"{checkpoints}-reader")
     erased, handled = kafka.topic(ERASED_TOPIC), kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
     events = [t for t, role in names.items() if role == "events"]
-    results = [p.result_topic for p in pipelines]
+    results = [one.result_topic for one in pipelines_and_views]
+    result_tables = [one.name for one in pipelines_and_views]
     alerts = [t for t, role in names.items() if role == "alerts"]
     raw = [kafka.topic(READINGS)] if settings.sink.raw_readings else []
     written = [*results, *alerts, *raw]
@@ -114,6 +115,8 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     # Workers and replays mark new versions there.
     marked = [p.source for p in pipelines if p.join]
     worker_output += marked
+    # Views are refreshed at marks in all that they read, and repartition through a topic of their own.
+    worker_output += [topic for topic, plan in plans.items() if plan.views]
     starts = [kafka.topic(starts_topic(worker))] if marked else []
     provisioned = [s.name for s in topic_specs(catalog, kafka, worker)]
     copied = catalog.external_topics(settings.worker.pipelines)
@@ -123,7 +126,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         _topics(sources, "Describe"),
         _groups([worker, sink, settings.alerts.group, *readers.values(), checkpoint_readers, *copiers], "Describe"),
     )
-    tables = [p.table.name for p in pipelines] + [CATALOGUE, *(["alerts"] if alerts else [])]
+    tables = [*result_tables, CATALOGUE, *(["alerts"] if alerts else [])]
     tables += ["sensor_readings"] if raw else []
     return (
         ServiceRights(
@@ -161,7 +164,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             # A worker with a generation checks that no replay has a higher one.
             tuple(CqlGrant("SELECT", table) for table in ("replays", MARKS_TABLE, *history)),
         ),
-        ServiceRights("ticker", (_topics((t for t, p in plans.items() if p.upstream is None), "Write"),)),
+        ServiceRights("ticker", (_topics((t for t, p in plans.items() if p.needs_ticks), "Write"),)),
         ServiceRights("copier", tuple(acl for topic in copied for acl in _copier_acls(topic, kafka))),
         ServiceRights(
             "sink",
@@ -175,7 +178,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 *(CqlGrant("MODIFY", t) for t in (*tables, MARKS_TABLE)),
                 # To notice lost rows.
-                *(CqlGrant("SELECT", t) for t in (*(p.table.name for p in pipelines), MARKS_TABLE)),
+                *(CqlGrant("SELECT", t) for t in (*result_tables, MARKS_TABLE)),
             ),
         ),
         ServiceRights("api", observed, (CqlGrant("SELECT"),)),

@@ -18,7 +18,7 @@ def live_topics(settings: Settings, catalog: Catalog) -> set[str]:
     """
     plans = catalog.plans(settings.worker.pipelines)
     copies = {topic.name for topic in catalog.external_topics()}
-    return {topic for topic, plan in plans.items() if plan.upstream is None} - copies
+    return {topic for topic, plan in plans.items() if plan.needs_ticks} - copies
 
 
 def new_ticker(settings: Settings, topics: set[str], publisher: Publisher) -> Ticker:

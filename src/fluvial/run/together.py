@@ -141,15 +141,17 @@ async def _caught_up(
     await worker.assigned.wait()
     await worker.lookup_marker.mark_new_versions()
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
+    wait_for_worker = partial(
+        _wait_for_no_lag,
+        partial(progress.positions, settings.worker.group, topics),
+        lambda: {tp: stage.next_offset for tp, stage in worker.stages.items()},
+        "worker",
+        report,
+        worker.finish,
+    )
     while True:
         repair_jobs = worker.repair_jobs
-        await _wait_for_no_lag(
-            partial(progress.positions, settings.worker.group, topics),
-            lambda: {tp: stage.next_offset for tp, stage in worker.stages.items()},
-            "worker",
-            report,
-            worker.finish,
-        )
+        await wait_for_worker()
         if await worker.close_overtaken_windows():
             continue
         if pending := sum(repairs.pending for stage in worker.stages.values() for repairs in stage.repairs.values()):
@@ -164,6 +166,11 @@ async def _caught_up(
     await worker.publish_open_rows()
     sink.expects_more = lambda topic: False
     await worker.repair_all()
+    # Each round takes the changes of views through one more repartition.
+    has_dirty_views = any(stage.plan.views for stage in worker.stages.values())
+    while has_dirty_views:
+        await wait_for_worker()
+        has_dirty_views = await worker.mark_dirty_views()
     await worker.checkpoint()  # for the ledger: a stop may leave out large states
     await _wait_for_no_lag(
         partial(progress.positions, settings.sink.group, sink.app.batch_topic_names),

@@ -88,7 +88,7 @@ def build_worker(
     )
     guard = _new_guard(settings, set(partitions))
     writers = topic_encoders(plans, rekeyed, catalog, registry)
-    warm_up(plans, schemas, writers, partitions, key_fields(catalog, plans))
+    warm_up(plans, schemas, writers, partitions, key_fields(catalog, plans), settings.worker)
     generation = settings.worker.generation
     erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
     deployment = read_deployment(settings)

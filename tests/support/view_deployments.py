@@ -1,0 +1,86 @@
+"""Views on real servers, compared with DuckDB.
+
+with deployed_views(cluster_settings, tmp_path, sql) as views:
+    views.publish("readings", rows)
+    views.catch_up()
+    assert views.differences() == {}
+"""
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pyarrow as pa
+from cassandra.metadata import protect_name
+
+from fluvial import Fluvial
+from fluvial.cassandra import connected
+from fluvial.columnar.view_layout import ViewLayout, carrier_type
+from fluvial.columnar.view_rows import restore_rows
+from fluvial.plan.views.database import open_database
+from fluvial.provision.tables import stored_table
+from fluvial.query.cells import decoded, execute_raw
+from fluvial.settings import Settings
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.verify.view_reference import ViewReference, compare_rows, list_rows
+from support.commands import Commands, environment
+from support.deployment import configured, separate_deployment
+
+
+class ViewDeployment:
+    """A provisioned deployment. ``commands`` runs with its settings, and ``reference`` has all that was published."""
+
+    def __init__(self, settings: Settings, commands: Commands, session: Any) -> None:
+        self.settings = settings
+        self.commands = commands
+        self.session = session
+        self.catalog = load_catalog(settings)
+        tables = {name: table for view in self.catalog.views for name, table in view.tables.items()}
+        views = [view.declared for view in self.catalog.views]
+        self.reference = ViewReference(open_database(1 << 28), tables.values(), views)
+
+    def publish(self, table: str, rows: Sequence[Mapping[str, Any]]) -> None:
+        """Publish rows, which all have the same columns."""
+
+        async def publish() -> None:
+            async with Fluvial(settings=self.settings) as app:
+                await app.publish(self.catalog.tables[table].topic, rows)
+
+        asyncio.run(publish())
+        self.reference.add_records(table, pa.Table.from_pylist(rows))
+
+    def catch_up(self, *options: str) -> None:
+        self.commands.run("run", "--until-caught-up", *options)
+
+    def read(self, view: str) -> pa.Table:
+        """Return the rows in Cassandra, without the help of the declaration."""
+        layout = ViewLayout.from_comment(stored_table(self.session, self.settings.cassandra.keyspace, view).note)
+        names = list(layout.cql_types)
+        statement = self.session.prepare(f"SELECT {', '.join(map(protect_name, names))} FROM {protect_name(view)}")
+        pages = list(execute_raw(self.session, statement.bind(())).result())
+        return restore_rows(layout, pa.table(decoded(pages, list(layout.cql_types.items())), names=names))
+
+    def differences(self, names: str = "") -> dict[str, str]:
+        """Return how tables differ from their SELECT, by view."""
+        differences = {}
+        for view in self.catalog.select_views(names):
+            text_columns = [column.name for column in view.columns if carrier_type(column.type) != column.type]
+            expected = self.reference.compute(view.name, text_columns)
+            if difference := compare_rows(list_rows(expected), list_rows(self.read(view.name))):
+                differences[view.name] = str(difference)
+        return differences
+
+
+@contextmanager
+def deployed_views(cluster: Settings, folder: Path, sql: str, *declarations: str) -> Iterator[ViewDeployment]:
+    """Provide a deployment with two partitions of just ``folder / "views.sql"``, and perhaps further declarations."""
+    path = folder / "views.sql"
+    path.write_text(sql)
+    worker = {"declarations": ",".join([*declarations, str(path)]), "shipped": False}
+    with separate_deployment(configured(cluster, kafka={"partitions": 2}, worker=worker), "views") as settings:
+        commands = Commands(environment(settings), folder)
+        commands.run("init")
+        with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
+            yield ViewDeployment(settings, commands, session)
