@@ -52,7 +52,7 @@ def validate_records(
             errors.extend(RowError(row, "validate", error_type, message) for row in np.flatnonzero(rows).tolist())
             is_valid[rows] = False
 
-    without_tick = (records.value.length < 0) & ~tick.valid
+    without_tick = (records.value.length < 0) & ~is_valid
     refuse(without_tick, "NullValue", f"a null value without a {TICK_HEADER} header (epoch ms)")
     time = events.longs(plan.event_time)
     refuse(events.ok & ~time.valid, "MissingField", f"field {plan.event_time} is null")

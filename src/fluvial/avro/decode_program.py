@@ -152,10 +152,18 @@ class DecodeProgram:
             self._null(column)
         elif column.kind in ("strings", "doubles"):
             self._list(writer, column)
-        elif not matches(writer, column.item):
-            self._emit(kernel.FAIL, kernel.SCHEMA_MISMATCH)
-        else:
+        elif column.is_nested and writer.kind == column.item.kind:
+            self._nested(writer, column)
+        elif matches(writer, column.item) or writer.annotation == column.item.annotation == "decimal":
             self._scalar(writer, column)
+        else:
+            self._emit(kernel.FAIL, kernel.SCHEMA_MISMATCH)
+
+    def _nested(self, writer: AvroType, column: ColumnSpec) -> None:
+        """Check a value, and note where it begins and ends as two empty spans."""
+        self._emit(kernel.FIXED, column.slot, 0)
+        self._skip(writer, text_slot=column.slot + 1)
+        self._emit(kernel.FIXED, column.slot + 1, 0)
 
     def _null(self, column: ColumnSpec) -> None:
         if column.null_index < 0:
@@ -230,7 +238,8 @@ class DecodeProgram:
             ops = {"double": kernel.ITEM_DOUBLE, "float": kernel.ITEM_FLOAT}
             self._emit(ops.get(writer.kind, kernel.ITEM_LONG_AS_DOUBLE), column.slot)
 
-    def _skip(self, writer: AvroType) -> None:
+    def _skip(self, writer: AvroType, text_slot: int | None = None) -> None:
+        """With ``text_slot``, strings are read into that slot, which checks their UTF-8."""
         match writer.kind:
             case "null":
                 pass
@@ -238,23 +247,25 @@ class DecodeProgram:
                 self._emit(kernel.SKIP_VARINT)
             case "enum":
                 self._emit(kernel.SKIP_ENUM, len(writer.symbols))
+            case "string" if text_slot is not None:
+                self._emit(kernel.SPAN, text_slot, 1)
             case "string" | "bytes":
                 self._emit(kernel.SKIP_SPAN)
             case "union":
-                self._branches(writer, self._skip)
+                self._branches(writer, lambda branch: self._skip(branch, text_slot))
             case "record":
                 for f in writer.fields:
-                    self._skip(f.shape)
+                    self._skip(f.shape, text_slot)
             case "array" | "map" if writer.items is not None:
                 items, keyed = writer.items, writer.kind == "map"
-                self._loop(min_width(items) + keyed, lambda: self._skip_item(items, keyed))
+                self._loop(min_width(items) + keyed, lambda: self._skip_item(items, keyed, text_slot))
             case _:
                 self._emit(kernel.SKIP, 1 if writer.kind == "boolean" else min_width(writer))
 
-    def _skip_item(self, item: AvroType, keyed: bool) -> None:
+    def _skip_item(self, item: AvroType, keyed: bool, text_slot: int | None) -> None:
         if keyed:
-            self._emit(kernel.SKIP_SPAN)
-        self._skip(item)
+            self._skip(AvroType("string"), text_slot)
+        self._skip(item, text_slot)
 
     def _default(self, f: AvroField, column: ColumnSpec) -> None:
         if not f.has_default:

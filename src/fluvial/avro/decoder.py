@@ -14,6 +14,7 @@ from fluvial.avro import decode_kernel as kernel
 from fluvial.avro.decode_program import STAGE, DecodeProgram, describe_error
 from fluvial.avro.header_ids import WriterSchemas
 from fluvial.avro.schema import (
+    AvroType,
     ColumnLayout,
     SchemaSource,
     UnknownSchemaError,
@@ -22,6 +23,8 @@ from fluvial.avro.schema import (
     time_ratios,
     writer_schema,
 )
+from fluvial.avro.table_decoding import TableBatch
+from fluvial.avro.tables import TableRules
 from fluvial.avro.transcoder import Transcoder, columnar_schema
 from fluvial.columnar.columns import read_only
 from fluvial.columnar.records import (
@@ -58,7 +61,8 @@ class Decoder:
 
     Rows are converted from their writer schema by Avro's resolution rules. Fields of the reader schema can be numbers,
     booleans, strings, bytes, fixed, enums (each also nullable), and arrays of strings or doubles. Decimals, unions of numbers
-    and nullable arrays are supported, too, but slower: fastavro decodes them row by row.
+    and nullable arrays are supported, too, but slower: fastavro decodes them row by row. For SQL tables, see
+    `fluvial.avro.table_decoding`.
     """
 
     def __init__(self, reader_schema: Any, schemas: SchemaSource) -> None:
@@ -72,6 +76,8 @@ class Decoder:
         self._ratios: dict[int, Mapping[str, tuple[int, int]]] = {}
         self._reader = parse_type(reader_schema)
         self._layout = column_layout(self._reader)
+        self._table = TableRules.of(reader_schema)
+        self._writers: dict[int, AvroType] = {}
         self._transcoder: Transcoder | None = None
         if not all(c.native for c in self._layout.columns):
             self._transcoder = Transcoder(reader_schema, self._layout, self._schemas)
@@ -113,8 +119,14 @@ class Decoder:
             kind, text = describe_error(int(error[row]), snapshot.field_names.get(int(error_at[row]), ""))
             errors.append(RowError(int(row), STAGE, kind, text))
         errors.sort(key=lambda e: e.row)
-        self._convert_times(writer_ids, columns)
-        return EventColumns(columns, (entry >= 0) & (error == 0), tuple(errors))
+        events = EventColumns(columns, (entry >= 0) & (error == 0), tuple(errors))
+        if self._table is None:
+            self._convert_times(writer_ids, columns)
+            return events
+        batch = TableBatch(self._table, records, events)
+        for schema_id in _distinct(ids[events.ok]):
+            batch.adapt_writer(self._writers[schema_id], ids == schema_id)
+        return batch.finish()
 
     def _convert_times(self, ids: I64, columns: Mapping[str, Column]) -> None:
         """Convert times whose writer uses another unit than the reader schema."""
@@ -165,7 +177,10 @@ class Decoder:
             entries, refused = {}, {}
             for i, schema in schemas.items():
                 try:
-                    entries[i] = self._program.add(parse_type(schema), self._reader)
+                    writer = self._writers[i] = parse_type(schema)
+                    if self._table is not None and writer.without_null().kind == "union":
+                        raise SchemaError("a union of several types", hint="write a table with one record type")
+                    entries[i] = self._program.add(writer, self._reader)
                 except SchemaError as e:
                     refused[i] = ("SchemaMismatch", f"schema id {self._schemas.original_id(i)}: {e}")
             self._extend(entries, refused)
@@ -205,6 +220,7 @@ def _run_kernel(
     n = len(value)
     kinds = [c.kind for c in layout.columns]
     n_spans, n_strings, n_double_lists = kinds.count("span"), kinds.count("strings"), kinds.count("doubles")
+    n_spans += sum(c.is_nested for c in layout.columns)
     buffer = value.buffer
     constants_at = np.full(n_spans + n_strings, len(buffer), np.int64)
     for c in layout.columns:
@@ -242,6 +258,9 @@ def _run_kernel(
             columns[c.name] = Longs(out.longs[s], out.long_valid[s])
         elif c.kind == "double":
             columns[c.name] = Doubles(out.doubles[s], out.double_valid[s])
+        elif c.is_nested:
+            lengths = np.where(out.span_length[s] < 0, -1, out.span_start[s + 1] - out.span_start[s])
+            columns[c.name] = Spans(buffer, out.span_start[s], lengths)
         elif c.kind == "span":
             columns[c.name] = Spans(snapshot.constants if c.is_enum else buffer, out.span_start[s], out.span_length[s])
         elif c.kind == "strings":

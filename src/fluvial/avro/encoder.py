@@ -12,6 +12,7 @@ import numpy as np
 
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.avro.schema import ColumnLayout, ColumnSpec, column_layout, parse_type
+from fluvial.avro.sql_types import RECORD_TIME
 from fluvial.columnar.columns import read_only, spans_from_strings
 from fluvial.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.compiling import allocating, copy_bytes, inlined, kernel, leading_zeros, non_negative
@@ -269,7 +270,7 @@ class Encoder:
 
     def _check(self, columns: Mapping[str, Column]) -> int:
         names = {c.name for c in self._layout.columns}
-        if names != set(columns):
+        if names != set(columns) - {RECORD_TIME}:
             missing, unknown = sorted(names - set(columns)), sorted(set(columns) - names)
             raise SchemaError(f"columns {missing} are missing, {unknown} unknown", hint="give one column per field")
         lengths = {len(column) for column in columns.values()}
@@ -347,6 +348,8 @@ def _add_size(c: ColumnSpec, column: Column, size: I64) -> None:
         size_words(column.valid, _column_width(c), c.null_index, size)
     elif isinstance(column, Spans) and c.item.kind == "fixed":
         size_words(column.length >= 0, c.item.size, c.null_index, size)
+    elif isinstance(column, Spans) and c.is_nested:
+        size += np.maximum(column.length, 0) + (c.null_index >= 0)
     elif isinstance(column, Spans):
         size_spans(column.length, c.null_index, size)
     elif isinstance(column, StringLists):
@@ -361,7 +364,7 @@ def _writer(c: ColumnSpec, column: Column) -> tuple[Any, tuple[Any, ...]]:
     if isinstance(column, Longs | Doubles):
         return put_words, (_words(c, column.values), _column_width(c), column.valid, c.null_index)
     if isinstance(column, Spans):
-        prefixed = int(c.item.kind != "fixed")
+        prefixed = int(c.item.kind != "fixed" and not c.is_nested)
         return put_spans, (read_only(column.buffer), column.start, column.length, c.null_index, prefixed)
     if isinstance(column, StringLists):
         items = column.items

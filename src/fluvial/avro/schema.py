@@ -7,7 +7,7 @@ import io
 import json
 import struct
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any, Literal, Protocol
@@ -15,6 +15,7 @@ from uuid import UUID
 
 import fastavro
 
+from fluvial.avro.sql_types import SQL_TYPE
 from fluvial.errors import FluvialError, SchemaError
 
 MAX_DEPTH = 64
@@ -29,6 +30,7 @@ Schema = Mapping[str, Any] | list[Any] | str
 
 Kind = Literal["long", "double", "span", "strings", "doubles"]
 NUMBERS = frozenset({"int", "long", "float", "double"})
+NESTED = frozenset({"array", "map", "record"})
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -40,13 +42,14 @@ class AvroField:
     shape: "AvroType"
     has_default: bool
     default: Any
+    has_sql_type: bool = False
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class AvroType:
     """One node of a schema. Which attributes are used depends on ``kind``, an Avro type name (or ``union``).
 
-    ``logical`` is only set for ``decimal``: all other logical types are treated like the types that they annotate.
+    ``annotation`` is its logical type. Except for ``decimal``, the columns are those of the type that it annotates.
     """
 
     kind: str
@@ -56,10 +59,15 @@ class AvroType:
     default_symbol: str | None = None
     size: int = 0
     scale: int = 0
-    logical: str = ""
+    annotation: str = ""
     items: "AvroType | None" = None
     branches: tuple["AvroType", ...] = ()
     fields: tuple[AvroField, ...] = ()
+
+    def without_null(self) -> "AvroType":
+        """Return the only other branch of a union with null, and any other type as it is."""
+        branches = [branch for branch in self.branches if branch.kind != "null"]
+        return branches[0] if len(branches) == 1 else self
 
 
 def parse_type(schema: Schema) -> AvroType:
@@ -168,6 +176,7 @@ def _build(node: Any, named: dict[str, AvroType | None], depth: int) -> AvroType
                 _build(f["type"], named, depth + 1),
                 "default" in f,
                 f.get("default"),
+                SQL_TYPE in f,
             )
             for f in node["fields"]
         )
@@ -177,11 +186,10 @@ def _build(node: Any, named: dict[str, AvroType | None], depth: int) -> AvroType
 
 
 def _annotated(shape: AvroType, node: Mapping[str, Any]) -> AvroType:
-    if node.get("logicalType") != "decimal" or shape.kind not in {"bytes", "fixed"}:
+    annotation = node.get("logicalType")
+    if annotation is None or (annotation == "decimal" and shape.kind not in {"bytes", "fixed"}):
         return shape
-    return AvroType(
-        shape.kind, shape.name, shape.aliases, size=shape.size, logical="decimal", scale=int(node.get("scale", 0))
-    )
+    return replace(shape, annotation=str(annotation), scale=int(node.get("scale", 0)) if annotation == "decimal" else 0)
 
 
 @lru_cache(maxsize=4096)
@@ -232,6 +240,11 @@ class ColumnSpec:
     native: bool
     is_enum: bool
 
+    @property
+    def is_nested(self) -> bool:
+        """Whether its spans are whole Avro values. The decoder notes their ends in the next slot."""
+        return self.item.kind in NESTED
+
 
 @dataclass(frozen=True, slots=True)
 class ColumnLayout:
@@ -251,11 +264,18 @@ def column_layout(record: AvroType) -> ColumnLayout:
     columns: list[ColumnSpec] = []
     slots: dict[Kind, int] = {}
     for f in record.fields:
-        kind, item, null_index, native = _column(f"{record.name}.{f.name}", f.shape)
+        kind, item, null_index, native = _field_column(f"{record.name}.{f.name}", f)
         slot = slots.get(kind, 0)
-        slots[kind] = slot + 1
+        slots[kind] = slot + (2 if item.kind in NESTED else 1)
         columns.append(ColumnSpec(f.name, kind, slot, item, null_index, native, item.kind == "enum"))
     return ColumnLayout(tuple(columns))
+
+
+def _field_column(where: str, field: AvroField) -> tuple[Kind, AvroType, int, bool]:
+    item = field.shape.without_null()
+    if field.has_sql_type and (item.kind in NESTED or item.annotation == "decimal"):  # see `fluvial.avro.sql_values`
+        return "span", item, 0 if field.shape.branches else -1, True
+    return _column(where, field.shape)
 
 
 def _column(where: str, shape: AvroType) -> tuple[Kind, AvroType, int, bool]:
@@ -281,7 +301,7 @@ def _column(where: str, shape: AvroType) -> tuple[Kind, AvroType, int, bool]:
 
 
 def _plain(where: str, shape: AvroType) -> tuple[Kind, AvroType, bool]:
-    if shape.logical == "decimal":
+    if shape.annotation == "decimal":
         return "double", AvroType("double"), False
     match shape.kind:
         case "boolean" | "int" | "long":
@@ -290,7 +310,7 @@ def _plain(where: str, shape: AvroType) -> tuple[Kind, AvroType, bool]:
             return "double", shape, True
         case "string" | "bytes" | "fixed" | "enum":
             return "span", shape, True
-        case "array" if shape.items is not None and shape.items.logical == "":
+        case "array" if shape.items is not None and shape.items.annotation != "decimal":
             if shape.items.kind in {"string", "bytes", "enum"}:
                 return "strings", shape.items, True
             if shape.items.kind in {"float", "double"}:
@@ -392,7 +412,7 @@ class DatumReader:
     """
 
     def __init__(self, reader_schema: Any, schema_by_id: Callable[[int], Any]) -> None:
-        self._plain = _without_logical_types(reader_schema)
+        self._plain = without_logical_types(reader_schema)
         self._reader = fastavro.parse_schema(self._plain)
         self._schema_by_id = schema_by_id
         # Writer's and reader's schema; None where they are the same, which is faster.
@@ -407,7 +427,7 @@ class DatumReader:
         """
         schema_id = _schema_id(value)
         if schema_id not in self._pairs:
-            plain = _without_logical_types(self._schema_by_id(schema_id))
+            plain = without_logical_types(self._schema_by_id(schema_id))
             self._pairs[schema_id] = fastavro.parse_schema(plain), None if plain == self._plain else self._reader
         try:
             return fastavro.schemaless_reader(io.BytesIO(value[5:]), *self._pairs[schema_id])
@@ -422,12 +442,13 @@ def _schema_id(value: bytes) -> int:
     return int(schema_id)
 
 
-def _without_logical_types(node: Any) -> Any:
+def without_logical_types(node: Any) -> Any:
+    """Return a schema with which fastavro reads and writes values as they are stored."""
     if isinstance(node, list):
-        return [_without_logical_types(n) for n in node]
+        return [without_logical_types(n) for n in node]
     if not isinstance(node, dict):
         return node
-    return {k: v if k == "default" else _without_logical_types(v) for k, v in node.items() if k != "logicalType"}
+    return {k: v if k == "default" else without_logical_types(v) for k, v in node.items() if k != "logicalType"}
 
 
 class UnknownSchemaError(SchemaError):

@@ -41,12 +41,16 @@ def check_name(name: str, location: Location) -> None:
 
 @dataclass(frozen=True, slots=True)
 class SqlColumn:
-    """A column of a table or view. ``type`` is spelled as DuckDB prints it, such as ``DECIMAL(12,2)``."""
+    """A column of a table or view. ``type`` is spelled as DuckDB prints it, such as ``DECIMAL(12,2)``.
+
+    ``per_second`` is the unit in which a topic that is declared in Python stores a time.
+    """
 
     name: str
     type: str
     is_nullable: bool = True
     location: Location = field(default=Location(), compare=False, repr=False, kw_only=True)
+    per_second: int | None = field(default=None, compare=False, repr=False)
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,6 +5,7 @@ from typing import Any, Literal
 
 from fluvial.aggregates.base import FieldType
 from fluvial.aggregates.named import NamedAggregates, state_column
+from fluvial.avro.sql_types import SQL_TYPE, parse_sql_type
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
@@ -49,7 +50,8 @@ def result_schema(pipeline: PlannedPipeline, event_schema: RecordSchema) -> dict
 
 
 def _aggregate_fields(pipeline: PlannedPipeline, events: RecordSchema) -> list[dict[str, Any]]:
-    types = {field["name"]: _input_type(field_type(events, field["name"], pipeline.name)) for field in events["fields"]}
+    names = [field["name"] for field in events["fields"] if _is_readable(field)]
+    types = {name: _input_type(field_type(events, name, pipeline.name)) for name in names}
     fields = []
     for name, aggregate in pipeline.named_aggregates.items():
         try:
@@ -215,9 +217,21 @@ def _field(name: str, avro_type: Any) -> dict[str, Any]:
     return {"name": name, "type": avro_type}
 
 
+def _is_readable(field: Mapping[str, Any]) -> bool:
+    """The decimals and nested values of a SQL table are decoded as bytes, which only views interpret."""
+    if SQL_TYPE not in field:
+        return True
+    sql_type = parse_sql_type(field[SQL_TYPE])
+    return not (sql_type.is_decimal or sql_type.members)
+
+
 def _copy_field(schema: RecordSchema, name: str, where: str) -> dict[str, Any]:
     for field in schema["fields"]:
         if field["name"] == name:
+            if not _is_readable(field):
+                raise SchemaError(
+                    f"{where}: a pipeline cannot read the column {name} of type {field[SQL_TYPE]}", hint="use a view"
+                )
             return {part: value for part, value in field.items() if part in {"name", "type", "default"}}
     names = ", ".join(field["name"] for field in schema["fields"] if "__" not in field["name"])
     raise SchemaError(

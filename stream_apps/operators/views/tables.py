@@ -6,6 +6,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.avro.sql_types import TOMBSTONE
 from fluvial.columnar.records import I64, Mask
 from fluvial.declare.views import SqlTable
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access
@@ -47,6 +48,9 @@ class StoredTable:
         self.declared = table
         self._partition = partition
         types = _KEY_TYPES | {column.name: column.type for column in table.columns}
+        if table.primary_key:
+            fields = [*fields, TOMBSTONE]
+            types[TOMBSTONE] = "BOOLEAN"
         self.schema = workspace.schema_of(fields, types)
         # Events without an identity are never looked up.
         is_by_time = not table.primary_key and (not table.identity or table.time in table.identity)
@@ -103,9 +107,25 @@ class StoredTable:
         sort_columns = [(name, "ascending", "at_start") for name in (SCOPE, ID, *table.version)]
         order = pc.sort_indices(versions.combine_chunks(), sort_columns).to_numpy().astype(np.int64)
         newest = order[np.roll(starts_of(numbers_of(versions, SCOPE)[order], numbers_of(versions, ID)[order]), -1)]
+        is_buried = self._find_buried(versions, order, newest, len(stored))
+        is_written = (newest >= len(stored)) | is_buried
         is_replaced = np.ones(len(stored), np.bool_)
-        is_replaced[newest[newest < len(stored)]] = False
+        is_replaced[newest[~is_written]] = False
+        written = take_rows(versions, newest[is_written])
+        written = with_columns(written, {TOMBSTONE: pc.or_(written[TOMBSTONE].fill_null(False), is_buried[is_written])})
         removed = with_sign(take_rows(stored, is_replaced), REMOVED)
-        changes = self.store.write(pa.concat_tables([removed, take_rows(versions, newest[newest >= len(stored)])]))
+        changes = self.store.write(pa.concat_tables([removed, written]))
         # A deleted row stays in the store: its version keeps an older record from bringing it back.
-        return changes.filter(pc.invert(changes[table.deleted].fill_null(False))) if table.deleted else changes
+        is_deleted = pc.or_(changes[TOMBSTONE], changes[table.deleted or TOMBSTONE].fill_null(False))
+        return changes.drop_columns([TOMBSTONE]).filter(pc.invert(is_deleted))
+
+    def _find_buried(self, versions: pa.Table, order: I64, newest: I64, first_record: int) -> Mask:
+        """Return after which newest versions the log has a tombstone without a version, which deletes all before it."""
+        is_tombstone = versions[TOMBSTONE].fill_null(False).to_numpy()
+        for name in self.declared.version:
+            is_tombstone = is_tombstone & versions[name].is_null().to_numpy()
+        if not is_tombstone[first_record:].any():
+            return np.zeros(len(newest), np.bool_)
+        starts = np.flatnonzero(starts_of(numbers_of(versions, SCOPE)[order], numbers_of(versions, ID)[order]))
+        is_buried: Mask = np.maximum.reduceat(np.where(is_tombstone[order], order, -1), starts) > newest
+        return is_buried

@@ -1,0 +1,152 @@
+"""The SQL types of tables' columns, and the Avro types that store them. Importing this loads neither DuckDB nor Arrow."""
+
+import re
+from collections.abc import Iterator
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from fluvial.errors import SchemaError
+
+# The attribute of an Avro field that names its SQL type.
+SQL_TYPE = "sqlType"
+# The attribute of a table's Avro schema that has its keys and constraints.
+SQL_TABLE = "sqlTable"
+# Pipelines need the time of an event in milliseconds, so this further field has the rest.
+MICROS = "__micros"
+# A further field of a changing table. It deletes a primary key, like a Kafka tombstone, but can have a version.
+TOMBSTONE = "__deleted"
+# The event time of a table that has none: Kafka's timestamp. It is a decoded column, but no field.
+RECORD_TIME = "$timestamp"
+
+TIMESTAMPTZ = "TIMESTAMP WITH TIME ZONE"
+TIMESTAMPS = ("TIMESTAMP", TIMESTAMPTZ)
+DAY_US = 86_400_000_000
+# The years 1 to 9999, which Python and most other clients can represent.
+_FIRST_DAY = -719_162
+_LAST_DAY = 2_932_896
+_MAX_PRECISION = 38
+_AVRO_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
+
+
+@dataclass(frozen=True, slots=True)
+class SqlType:
+    """The type of a column, or of a part of one.
+
+    Attributes:
+        name: as DuckDB prints it.
+        carrier: the Avro type that stores it.
+        logical: the logical type of the carrier.
+        bounds: the least and the greatest stored integer. A decimal is stored without its point.
+        scale: the digits after the point of a decimal.
+        members: the names and types of a struct's members; for a list or a map, one without a name for its values.
+    """
+
+    name: str
+    carrier: str
+    logical: str = ""
+    bounds: tuple[int, int] | None = None
+    scale: int = 0
+    members: tuple[tuple[str, "SqlType"], ...] = ()
+
+    @property
+    def is_decimal(self) -> bool:
+        """Whether it is stored as a decimal, as integers beyond a long are too."""
+        return self.logical == "decimal"
+
+    @property
+    def precision(self) -> int:
+        """The number of digits of a decimal."""
+        assert self.bounds is not None
+        return len(str(self.bounds[1]))
+
+    @property
+    def item(self) -> "SqlType":
+        """The type of the values of a list or a map."""
+        return self.members[0][1]
+
+    def as_avro(self, name: str) -> Any:
+        """Return the Avro type of values that are not null. ``name`` is the full name that a record gets."""
+        if self.carrier == "record":
+            fields = [
+                {"name": member, "type": ["null", member_type.as_avro(f"{name}.{member}_type")], "default": None}
+                for member, member_type in self.members
+            ]
+            return {"type": "record", "name": name, "fields": fields}
+        if self.members:
+            return {
+                "type": self.carrier,
+                "items" if self.carrier == "array" else "values": ["null", self.item.as_avro(name)],
+            }
+        if self.is_decimal:
+            return {"type": "bytes", "logicalType": "decimal", "precision": self.precision, "scale": self.scale}
+        return {"type": self.carrier, "logicalType": self.logical} if self.logical else self.carrier
+
+
+_TIMESTAMP_BOUNDS = (_FIRST_DAY * DAY_US, (_LAST_DAY + 1) * DAY_US - 1)
+_SCALARS = (
+    SqlType("BOOLEAN", "boolean"),
+    SqlType("TINYINT", "int", bounds=(-(2**7), 2**7 - 1)),
+    SqlType("SMALLINT", "int", bounds=(-(2**15), 2**15 - 1)),
+    SqlType("INTEGER", "int", bounds=(-(2**31), 2**31 - 1)),
+    SqlType("BIGINT", "long", bounds=(-(2**63), 2**63 - 1)),
+    SqlType("UTINYINT", "int", bounds=(0, 2**8 - 1)),
+    SqlType("USMALLINT", "int", bounds=(0, 2**16 - 1)),
+    SqlType("UINTEGER", "long", bounds=(0, 2**32 - 1)),
+    SqlType("UBIGINT", "bytes", "decimal", (0, 2**64 - 1)),
+    # Arrow and Parquet have no integers of 128 bits, only decimals of 38 digits.
+    SqlType("HUGEINT", "bytes", "decimal", (1 - 10**_MAX_PRECISION, 10**_MAX_PRECISION - 1)),
+    SqlType("FLOAT", "float"),
+    SqlType("DOUBLE", "double"),
+    SqlType("VARCHAR", "string"),
+    SqlType("JSON", "string"),
+    SqlType("UUID", "string", "uuid"),
+    SqlType("BLOB", "bytes"),
+    SqlType("DATE", "int", "date", (_FIRST_DAY, _LAST_DAY)),
+    SqlType("TIME", "long", "time-micros", (0, DAY_US - 1)),
+    SqlType("TIMESTAMP", "long", "local-timestamp-micros", _TIMESTAMP_BOUNDS),
+    SqlType(TIMESTAMPTZ, "long", "timestamp-micros", _TIMESTAMP_BOUNDS),
+)
+_BY_NAME = {scalar.name: scalar for scalar in _SCALARS}
+
+
+@cache
+def parse_sql_type(text: str) -> SqlType:
+    """Return the type that DuckDB prints as ``text``, such as ``DECIMAL(12,2)[]``.
+
+    Raises:
+        SchemaError: a table cannot have it.
+    """
+    if text in _BY_NAME:
+        return _BY_NAME[text]
+    if text.endswith("[]"):
+        return SqlType(text, "array", members=(("", parse_sql_type(text.removesuffix("[]"))),))
+    if match := re.fullmatch(r"DECIMAL\((\d+), ?(\d+)\)", text):
+        greatest = 10 ** int(match[1]) - 1
+        return SqlType(text, "bytes", "decimal", (-greatest, greatest), int(match[2]))
+    if match := re.fullmatch(r"MAP\(VARCHAR, (.+)\)", text):
+        return SqlType(text, "map", members=(("", parse_sql_type(match[1])),))
+    if match := re.fullmatch(r"STRUCT\((.+)\)", text):
+        return SqlType(text, "record", members=tuple(map(_parse_member, _split_members(match[1]))))
+    raise SchemaError(
+        f"a table cannot have a column of type {text}",
+        hint=f"use {', '.join(_BY_NAME)}, DECIMAL, or a list, STRUCT or MAP(VARCHAR, …) of these; a view can cast it",
+    )
+
+
+def _split_members(text: str) -> Iterator[str]:
+    member = ""
+    for part in text.split(","):
+        member = f"{member},{part}" if member else part
+        if member.count("(") == member.count(")"):
+            yield member.strip()
+            member = ""
+    if member:
+        yield member.strip()
+
+
+def _parse_member(text: str) -> tuple[str, SqlType]:
+    match = re.fullmatch(rf'("?)({_AVRO_NAME.pattern})\1 (.+)', text)
+    if match is None:
+        raise SchemaError(f"Avro cannot name the struct member {text}", hint="use letters, digits and underscores")
+    return match[2], parse_sql_type(match[3])
