@@ -101,3 +101,4 @@ class View:
     select: str
     key: tuple[str, ...] | None = None
     location: Location = field(default=Location(), compare=False)
+    key_location: Location = field(default=Location(), compare=False, repr=False)

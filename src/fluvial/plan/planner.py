@@ -10,6 +10,7 @@ from fluvial.plan.passes.check_series import check_series
 from fluvial.plan.passes.collect_alerts import collect_alerts
 from fluvial.plan.passes.collect_lookups import collect_lookups
 from fluvial.plan.passes.collect_pipelines import collect_pipelines
+from fluvial.plan.passes.collect_tables import collect_tables
 from fluvial.plan.passes.derive_rows import derive_rows
 from fluvial.plan.passes.derive_view_rows import derive_view_rows
 from fluvial.plan.passes.inherit_identity import inherit_identity
@@ -52,6 +53,7 @@ def plan_pipelines(graph: GraphDraft) -> None:
 GRAPH_PASSES = (
     collect_pipelines,
     order_pipelines,
+    collect_tables,
     resolve_topics,
     plan_pipelines,
     collect_lookups,

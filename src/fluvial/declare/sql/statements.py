@@ -60,5 +60,6 @@ def _read_view(cursor: Cursor, name: Token) -> View:
     check_syntax(select, tokens[0].location, f"view {name.name}")
     options = options or read_options(cursor, _VIEW_OPTIONS)
     cursor.expect(";", "end the statement before this with a semicolon")
-    key = options["key"].split_names() if "key" in options else None
-    return View(name.name, select, key, location=tokens[0].location)
+    if key := options.get("key"):
+        return View(name.name, select, key.split_names(), location=tokens[0].location, key_location=key.location)
+    return View(name.name, select, location=tokens[0].location)

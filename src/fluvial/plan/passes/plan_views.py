@@ -1,30 +1,33 @@
-"""Plans the tables and views that are declared in SQL.
+"""Check and plan the views.
 
-CREATE TABLE readings …                   → the event topic readings, with its Avro schema
-CREATE MATERIALIZED VIEW hours AS …       → a `PlannedView`
+Input:  CREATE MATERIALIZED VIEW hours AS SELECT … FROM iot_readings …
+Output: graph.views["hours"], and graph.tables["iot_readings"] for the topic that it reads
 """
 
 from dataclasses import replace
 
 from fluvial.plan.drafts import GraphDraft
+from fluvial.plan.views.nodes import Recompute
 from fluvial.plan.views.planned import SHUFFLE_SCHEMA
-from fluvial.plan.views.table_schemas import table_schema, table_topic
 
 
 def plan_views(graph: GraphDraft) -> None:
-    """Fill ``tables`` and ``views``."""
-    for declaration in graph.declarations:
-        for declared in declaration.tables:
-            table = graph.tables[declared.name] = replace(declared, topic=graph.kafka.topic(declared.topic))
-            graph.event_topics[table.topic] = table_topic(table)
-            graph.schemas[table.topic] = table_schema(table)
+    """Fill ``views``, and add a notice for each query that cannot be divided."""
     views = [view for declaration in graph.declarations for view in declaration.views]
-    for number, view in enumerate(views):
-        from fluvial.plan.views.planner import plan_view  # loads DuckDB, which pipelines do without
+    if not views:
+        return
+    from fluvial.plan.views.planner import plan_view  # loads DuckDB, which pipelines do without
+    from fluvial.plan.views.resolving import ViewResolver
 
-        planned = plan_view(
-            view, list(graph.tables.values()), views[:number], graph.kafka.topic(f"fluvial.{view.name}")
-        )
+    for resolved in map(ViewResolver(graph, views).resolve, views):
+        view = resolved.view
+        planned = plan_view(view, resolved.tables, resolved.upstream, graph.kafka.topic(f"fluvial.{view.name}"))
+        graph.notices += [
+            f"{view.location}: view {view.name} recomputes a {node.kind}; each change reads all rows of that query, "
+            f"in one partition (see `fluvial explain {view.name}`)"
+            for node in planned.nodes
+            if isinstance(node, Recompute) and node.kind.startswith("whole query")
+        ]
         graph.views[view.name] = replace(
             planned,
             event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},

@@ -26,7 +26,8 @@ def resolve_topics(graph: GraphDraft) -> None:
     """Fill ``event_topics``, and add their schemas."""
     inline_schemas = declared_schemas(graph.declarations)
     for name in dict.fromkeys(_find_event_topics(graph)):
-        graph.event_topics[name] = _resolve_topic(graph, name, inline_schemas)
+        if name not in graph.event_topics:  # else it is that of a table
+            graph.event_topics[name] = _resolve_topic(graph, name, inline_schemas)
 
 
 def _find_event_topics(graph: GraphDraft) -> Iterator[str]:
