@@ -37,6 +37,8 @@ def read_type(text: str, location: Location) -> str:
             hint = str(error).partition(": ")[2].split("\n\n")[0].splitlines()[-1]
             if habit := find_habit(tokenize(text, location), TYPE_HABITS):
                 hint = habit.hint
+            elif isinstance(error, duckdb.CatalogException):
+                hint = "use one such as VARCHAR, BOOLEAN, BIGINT, DOUBLE, DECIMAL(12, 2), DATE or TIMESTAMPTZ"
             elif hint.startswith("syntax error"):
                 hint = "put a comma between columns"
             location.refuse(f"{' '.join(text.split())} is not a type", hint)

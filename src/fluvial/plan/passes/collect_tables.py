@@ -4,6 +4,7 @@ Input:  CREATE TABLE readings …, with the topic prefix "team-"
 Output: graph.tables["readings"], and "team-readings" in graph.event_topics and graph.schemas
 """
 
+import re
 from dataclasses import replace
 
 from fluvial.declare.pipelines import Pipeline
@@ -13,6 +14,9 @@ from fluvial.errors import PipelineError
 from fluvial.plan.drafts import GraphDraft, sources_of
 from fluvial.plan.views.table_schemas import table_schema, table_topic
 
+# What Kafka, Avro and Cassandra all allow.
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
+
 
 def collect_tables(graph: GraphDraft) -> None:
     """Fill ``tables``, and add their topics and schemas."""
@@ -21,8 +25,6 @@ def collect_tables(graph: GraphDraft) -> None:
     _check_names(graph, [*tables, *views])
     for declared in tables:
         table = graph.tables[declared.name] = replace(declared, topic=graph.kafka.topic(declared.topic))
-        if declared.topic.startswith("fluvial."):
-            table.location.refuse("topics that begin with fluvial. are reserved", "rename the table")
         if table.source and table.source.topic == table.topic:
             table.location.refuse(
                 f"table {table.name} would be copied into the topic that it is read from",
@@ -42,6 +44,11 @@ def _check_names(graph: GraphDraft, statements: list[SqlTable | View]) -> None:
     owners |= {lookup.name.lower(): "a lookup" for pipeline in graph.declared.values() for lookup in pipeline.join}
     owners |= {lookup.name.lower(): "a lookup" for declaration in graph.declarations for lookup in declaration.lookups}
     for statement in statements:
+        if not _NAME.fullmatch(statement.name):
+            statement.location.refuse(
+                f"{statement.name!r} cannot be the name of a topic and a table",
+                "use up to 48 ASCII letters, digits and underscores, and no digit first",
+            )
         if owner := owners.get(statement.name.lower()):
             shipped = "; worker.shipped = false removes the shipped pipelines" if owner == "a pipeline" else ""
             statement.location.refuse(f"{statement.name} is also the name of {owner}", f"rename one{shipped}")

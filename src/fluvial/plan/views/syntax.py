@@ -45,8 +45,22 @@ def describe(query: str) -> tuple[tuple[str, str], ...]:
 @lru_cache(1024)
 def parse_query(query: str) -> Tree:
     """Return the tree of one valid query. Trees are shared: never change one."""
-    tree: Tree = json.loads(fetch_value(f"json_serialize_sql({quote_text(query)})"))["statements"][0]["node"]
+    serialized = fetch_value(f"json_serialize_sql({quote_text(query)})")
+    tree: Tree = json.loads(serialized, object_hook=_normalize_case)["statements"][0]["node"]
     return tree
+
+
+def _normalize_case(part: Tree) -> Tree:
+    """The parser keeps the case of a few keywords, which must not change the digest of a plan."""
+    if part.get("class") == "TYPE":
+        part["type_name"] = part["qualified_name"]["path"][-1] = part["type_name"].upper()
+    elif part.get("class") == "COLLATE":
+        part["collation"] = part["collation"].lower()
+    elif function_of(part) == "date_part" and len(part["arguments"]) == 2:
+        unit = arguments_of(part)[0].get("literal", {})
+        if unit.get("kind") == "STRING":
+            unit["text"] = unit["text"].upper()
+    return part
 
 
 def parse_expression(expression: str) -> Tree:

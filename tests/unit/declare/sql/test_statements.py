@@ -72,7 +72,7 @@ def test_statements_may_be_in_any_order_and_in_several_texts():
     "select",
     [
         "SELECT meter, TIME_BUCKET(INTERVAL 7 HOUR, t) AS h, COUNT(*), MEDIAN(power::INT) FROM r GROUP BY ALL",
-        "SELECT LAG(power, 7) OVER (PARTITION BY meter ORDER BY t DESC) AS a, t::DATE AS d, EXTRACT(YEAR FROM t) AS y FROM r",
+        "SELECT LAG(power, 7) OVER (PARTITION BY meter ORDER BY t DESC) AS a, t::DATE AS d, EXTRACT(EPOCH FROM t) AS y FROM r",
         "SELECT MAX(COLUMNS('power')) FROM r WHERE CAST(power AS DECIMAL(9, 2)) > 7 AND t > TIMESTAMPTZ '2026-01-01'",
     ],
 )
