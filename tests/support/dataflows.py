@@ -58,6 +58,25 @@ ORDERS = SqlTable(
 TABLES = {table.name: table for table in (READINGS, ORDERS)}
 
 
+# With these, some dozen rows take the paths of millions.
+TINY_THRESHOLDS = {
+    "operator.REFRESH_BYTES": 800,
+    "recomputing.ROWS_PER_REFRESH": 15,
+    "recomputing.READS_PER_CHANGE": 1,
+    "segments.MOST_BYTES_IN_MEMORY": 1_500,
+    "shuffle.PIECE_BYTES": 900,
+    "shuffle.ROWS_PER_STREAM": 16,
+    "store.SEGMENT_BYTES": 1_000,
+    "store.SMALL_ROWS": 4,
+    "store.SEALED_ROWS": 12,
+}
+
+
+def use_tiny_thresholds(monkeypatch):
+    for name, value in TINY_THRESHOLDS.items():
+        monkeypatch.setattr(f"fluvial.stream_apps.operators.views.{name}", value)
+
+
 @cache
 def shared_workspace():
     return Workspace(None, 1 << 30, 1 << 30)
@@ -147,8 +166,12 @@ class Partitions:
             refreshed = flow.refresh(is_backlog=is_backlog)
             self.failures += refreshed.failures
             for number, changes in refreshed.exchanged.items():
+                stream = b""
                 for piece in cut_pieces(self.view.nodes[number], changes, PARTITIONS):
-                    self.flows[SHUFFLE, piece.partition].receive(number, pa.py_buffer(piece.rows))
+                    stream += piece.rows
+                    if piece.is_last:
+                        self.flows[SHUFFLE, piece.partition].receive(number, pa.py_buffer(stream))
+                        stream = b""
             for change in refreshed.result.to_pylist() if refreshed.result else ():
                 row_id = change.pop(ID)
                 is_added = change.pop(SIGN) > 0
@@ -178,9 +201,8 @@ def assert_same_rows(actual, expected):
     assert not difference, str(difference)
 
 
-def check_view(view, seed):
-    """Send random records in ever smaller batches, with restarts, and compare the rows with SQL."""
-    records = random_records(random.Random(seed))
+def run_view(view, records):
+    """Send records in ever smaller batches, with restarts."""
     partitions = Partitions(view)
     for begin, end in ((0, 45), (45, 62), (62, 68), (68, 72)):
         for name, rows in records.items():
@@ -188,5 +210,12 @@ def check_view(view, seed):
         partitions.refresh(is_backlog=begin == 45)
         partitions.restart()
     partitions.settle()
+    return partitions
+
+
+def check_view(view, seed):
+    """Compare the rows for random records with SQL."""
+    records = random_records(random.Random(seed))
+    partitions = run_view(view, records)
     assert_same_rows(list(partitions.rows.values()), rows_by_sql(view, records))
     assert partitions.failures == [], partitions.failures[0]

@@ -38,6 +38,7 @@ from fluvial.stream_apps.operators.views.changes import (
     with_sign,
 )
 from fluvial.stream_apps.operators.views.hashing import hash_rows, mix, positions_of
+from fluvial.stream_apps.operators.views.isolation import FailureIsolator
 from fluvial.stream_apps.operators.views.reach import find_affected, find_needed
 from fluvial.stream_apps.operators.views.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.operators.views.store import Store
@@ -45,7 +46,6 @@ from fluvial.stream_apps.operators.views.workspace import (
     MEMORY_HINT,
     ExpressionError,
     Workspace,
-    format_rows,
     select_list,
 )
 
@@ -53,6 +53,8 @@ from fluvial.stream_apps.operators.views.workspace import (
 ROWS_PER_REFRESH = 400_000
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
 READS_PER_CHANGE = 4
+# The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
+STATEMENTS_PER_REFRESH = 200
 _KEYS = (SCOPE, POSITION, ID, SIGN)
 
 
@@ -73,6 +75,7 @@ class Recomputer:
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
         self._values = [column for column in node.select if column in types and column not in _KEYS]
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
+        self._isolator = FailureIsolator(node, types, workspace)
         is_by_time = all(_is_near_in_time(access, types) for access in node.accesses)
         self.stores = [
             Store(workspace, workspace.schema_of([*_KEYS, *columns], types), is_by_time=is_by_time)
@@ -82,7 +85,7 @@ class Recomputer:
         self.dirty = (
             Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and partition == 0 else NO_REGIONS
         )
-        # The regions whose statement has failed. Any change of their scope tries them again.
+        # The totals whose statement has failed. They have no row to update, so their next change recomputes them.
         self._failed = NO_REGIONS
         self._credit = 0
         # Where the last refresh has stopped, so that busy scopes do not keep the others waiting.
@@ -139,10 +142,7 @@ class Recomputer:
         return self._replace(old, [new])
 
     def _recompute_dirty(self, most_rows: int, failures: list[Failure], *, is_backlog: bool) -> pa.Table:
-        needed = [
-            find_needed(store, access, self.dirty)
-            for store, access in zip(self.stores, self._node.accesses, strict=False)
-        ]
+        needed = self._find_needed(self.dirty)
         costs = np.zeros(len(self.dirty), np.int64)
         for store, regions in zip(self.stores, needed, strict=False):
             costs += store.count(_without_overlaps(regions))
@@ -157,9 +157,7 @@ class Recomputer:
         is_chosen[turn] = True
         chosen = self.dirty[is_chosen]
         self.dirty = self.dirty[~is_chosen]
-        return self._replace(
-            self._output.read(chosen), self._compute(chosen, [regions[is_chosen] for regions in needed], failures)
-        )
+        return self._compute(chosen, [regions[is_chosen] for regions in needed], failures)
 
     def _require_memory(self, rows: int) -> None:
         # Rows are in memory twice while they are sorted.
@@ -169,31 +167,37 @@ class Recomputer:
         ):
             raise ViewResourceError(f"one scope of its step '{self._node.kind}' has {rows:,} rows", hint=MEMORY_HINT)
 
-    def _compute(self, regions: Regions, needed: Sequence[Regions], failures: list[Failure]) -> list[pa.Table]:
-        """Return the output in some regions. If the statement fails, halve them until the failing ones are found."""
-        inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
-        previous = [self._output.empty] if isinstance(self._node, Total) else []
-        try:
-            rows = self._workspace.run(self._query, [*inputs, *previous], self._types)
-            # Rows at the edges were only read for their neighbours, and lack their own.
-            return [take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION)))]
-        except ExpressionError as error:
-            message = str(error)
-        if len(regions) > 1:
-            halves = (slice(len(regions) // 2), slice(len(regions) // 2, None))
-            return [
-                rows
-                for half in halves
-                for rows in self._compute(regions[half], [some[half] for some in needed], failures)
-            ]
-        self._failed |= regions
-        groups = [
-            values
-            for rows, access in zip(inputs, self._node.accesses, strict=True)
-            for values in format_rows(self._workspace, rows[:1], list(dict.fromkeys(access.scope)), self._types)
+    def _find_needed(self, regions: Regions) -> list[Regions]:
+        return [
+            find_needed(store, access, regions) for store, access in zip(self.stores, self._node.accesses, strict=False)
         ]
-        failures.append(Failure(message, groups[0] if groups else {}))
-        return []
+
+    def _compute(self, regions: Regions, needed: Sequence[Regions], failures: list[Failure]) -> pa.Table:
+        """Replace the output in some regions. If the statement fails, halve them until the failing ones are found."""
+        previous = [self._output.empty] if isinstance(self._node, Total) else []
+        pending = [(regions, needed)]
+        old = [self._output.empty]
+        results = []
+        statements = 0
+        while pending and statements < STATEMENTS_PER_REFRESH:
+            statements += 1
+            regions, needed = pending.pop()
+            inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
+            try:
+                rows = self._isolator.run([*inputs, *previous], failures)
+                # Rows at the edges were only read for their neighbours, and lack their own.
+                results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
+            except ExpressionError as error:
+                if halves := self._isolator.halve(regions, inputs):
+                    pending += [(half, self._find_needed(half)) for half in halves]
+                    continue
+                failures.append(self._isolator.describe(regions, inputs, str(error)))
+                if isinstance(self._node, Total):
+                    self._failed |= regions
+            old.append(self._output.read(regions))
+        for postponed, _ in pending:
+            self.dirty |= postponed
+        return self._replace(pa.concat_tables(old), results)
 
     def _replace(self, old: pa.Table, results: Sequence[pa.Table]) -> pa.Table:
         """Store the results of the statement instead of some old rows, and return the difference."""

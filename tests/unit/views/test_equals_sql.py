@@ -7,9 +7,12 @@ import pytest
 from fluvial.plan.views.nodes import Exchange, Recompute
 from support.dataflows import check_view, plan
 
-pytestmark = pytest.mark.slow
 CASES = [
-    pytest.param(*line.split("; --"), id=f"{path.stem}:{number}")
+    pytest.param(
+        *line.split("; --"),
+        id=f"{path.stem}:{number}",
+        marks=pytest.mark.slow if number % 4 == 2 else pytest.mark.extended,
+    )
     for path in sorted((Path(__file__).parent / "cases").glob("*.sql"))
     for number, line in enumerate(path.read_text().splitlines(), 1)
 ]
@@ -21,3 +24,9 @@ def test_view_equals_sql(select, expected_nodes):
     check_view(view, seed=len(select))
     kinds = [getattr(node, "kind", "exchange") for node in view.nodes if isinstance(node, Exchange | Recompute)]
     assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
+
+
+@pytest.mark.slow
+def test_collation_of_another_view_applies():
+    names = "SELECT if(n > 3, meter, upper(meter)) COLLATE NOCASE AS name FROM readings"
+    check_view(plan("SELECT count(*) AS c FROM names GROUP BY name", names=names), seed=1)

@@ -5,13 +5,14 @@ from functools import partial
 
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.views.builder import Builder
+from fluvial.plan.views.database import quote_name
 from fluvial.plan.views.from_clause import tables_in
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import Node, Scan, is_time
 from fluvial.plan.views.planned import PlannedView
 from fluvial.plan.views.pruning import prune_columns
 from fluvial.plan.views.queries import QueryPlanner, Readable
-from fluvial.plan.views.syntax import parse_expression, parse_query
+from fluvial.plan.views.syntax import has_collation, parse_expression, parse_query, print_query
 from fluvial.plan.views.windows import plan_windows
 
 
@@ -26,7 +27,13 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
     upstream = _find_upstream(view, earlier)
     for other in upstream:
         planner = planner.with_query(other.name, parse_query(other.select))
-    result = planner.plan_query(parse_query(view.select))
+    query = parse_query(view.select)
+    if has_collation([parse_query(other.select) for other in upstream]):
+        # The types of nodes have no collations, so all that reads such a column must be in one statement.
+        definitions = (f"{quote_name(other.name)} AS ({print_query(parse_query(other.select))})" for other in upstream)
+        query = parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})")
+        planner = QueryPlanner(builder, readables)
+    result = planner.plan_query(query)
     nodes = tuple(_inputs_first(prune_columns(result.node, set(result.columns))))
     traits = result.node.traits
     names = {one.column: one.name for one in reversed(result.fields)}

@@ -19,11 +19,11 @@ from fluvial.plan.views.syntax import (
     NotDivisibleError,
     Tree,
     describe,
+    has_collation,
     parse_expression,
     parse_query,
     print_query,
     reference,
-    walk,
 )
 
 # The name and type of each column.
@@ -105,7 +105,7 @@ class QueryPlanner:
         return [name for name in tables_in(query) if name in self.readables]
 
     def _divide(self, query: Tree, described: Described) -> Relation:
-        if any(part.get("class") == "COLLATE" for part in walk(query)):
+        if has_collation(query):
             raise NotDivisibleError("COLLATE")
         planner = self
         for entry in query["cte_map"]["map"]:

@@ -189,6 +189,11 @@ def is_aggregate(expression: Tree) -> bool:
     return expression["type"] == "GROUPING_FUNCTION" or function_of(expression) in _aggregate_names()
 
 
+def has_collation(tree: Any) -> bool:
+    """Return whether a tree contains ``COLLATE``."""
+    return any(part.get("class") == "COLLATE" for part in walk(tree))
+
+
 def is_window(expression: Tree) -> bool:
     """Return whether an expression is a call with ``OVER``."""
     return bool(expression["class"] == "WINDOW")

@@ -22,3 +22,11 @@ SELECT 'x' AS k, count(*) AS c FROM readings WHERE false GROUP BY k; -- total ex
 SELECT 'x' AS k, count(*) AS c FROM readings WHERE false GROUP BY ALL; -- total exchange merge
 SELECT 1 AS one FROM readings HAVING true; -- total exchange merge
 SELECT n + 1 AS m, grouping(n + 1, site) AS g, sum(n + 1) AS s FROM readings GROUP BY CUBE (n + 1, site), meter; -- aggregate
+SELECT sum(n) + 1 AS n FROM readings GROUP BY n % 3 HAVING n % 3 = 0; --
+SELECT -sum(n) AS n FROM readings GROUP BY n // 3 ORDER BY n // 3 LIMIT 1; --
+SELECT -sum(n) AS n FROM readings GROUP BY n QUALIFY rank() OVER (ORDER BY n) = 1; --
+SELECT -n AS n FROM readings ORDER BY n, t LIMIT 3; --
+SELECT t AS meter, EXISTS (FROM orders WHERE id = r.n AND meter = 'a') AS e FROM readings r WHERE EXISTS (SELECT 1 WHERE meter = 'a'); --
+SELECT id FROM orders o WHERE id IN (SELECT n AS id FROM readings WHERE id > 2 AND meter = o.meter); --
+SELECT id FROM orders o WHERE 4 IN (SELECT n AS id FROM readings WHERE id > 5 AND meter = o.meter); --
+SELECT -n AS m, n AS m2, 5 AS k FROM readings GROUP BY m, m2, k ORDER BY k, 1 LIMIT 2; --

@@ -1,0 +1,201 @@
+"""A seeded grammar of views over the tables of `support.dataflows`.
+
+Every production reads and returns the columns (k VARCHAR, t TIMESTAMPTZ, n BIGINT, x DOUBLE), so they can be nested. Results
+are determined by SQL: ties are broken by all columns, and doubles are small multiples of 1/4, whose sums are exact.
+"""
+
+import random
+
+SOURCES = (
+    "SELECT meter AS k, t, n::BIGINT AS n, power AS x FROM readings",
+    "SELECT site AS k, t, n::BIGINT AS n, power AS x FROM readings",
+    "SELECT tag AS k, t, n::BIGINT AS n, power AS x FROM readings, unnest(tags || [meter]) u(tag)",
+    "SELECT meter AS k, placed AS t, id AS n, amount::DOUBLE AS x FROM orders",
+    "SELECT meter AS k, time_bucket(INTERVAL 20 MINUTE, placed) AS t, id % 5 AS n, amount::DOUBLE AS x FROM orders",
+)
+BUCKETS = (
+    "time_bucket(INTERVAL 15 MINUTE, t)",
+    "date_trunc('hour', t)",
+    "(t AT TIME ZONE 'Europe/Berlin')::DATE::TIMESTAMPTZ",
+    "time_bucket(INTERVAL 2 HOUR, t, INTERVAL 30 MINUTE)",
+)
+# Each of these has {0} where a table may be named.
+CONDITIONS = (
+    "{0}n > 1",
+    "{0}x < 4",
+    "{0}k IS DISTINCT FROM 'b'",
+    "({0}n % 2 = 0 OR {0}x IS NULL)",
+    "minute({0}t) NOT BETWEEN 10 AND 20",
+)
+INTEGER_AGGREGATES = ("count(*)", "count(x)", "sum(n)", "max(n)", "min(n)", "count(DISTINCT n)", "bit_or(n)")
+DOUBLE_AGGREGATES = ("sum(x)", "min(x)", "max(x)", "avg(x)", "median(x)")
+
+
+class Grammar:
+    """Draws one view. ``earlier`` collects the other views that it reads, by name."""
+
+    def __init__(self, seed):
+        self._rng = random.Random(seed)
+        self.earlier = {}
+
+    def draw_query(self, depth):
+        if depth <= 0:
+            return self._pick(*SOURCES)
+        common = (self._group, self._window, self._join, self._correlate)
+        rare = (self._project, self._slide, self._rank, self._join_nearest, self._combine, self._share)
+        return self._pick(*common, *common, *rare)(depth - 1)
+
+    def _pick(self, *choices):
+        return self._rng.choice(choices)
+
+    def _input(self, depth):
+        return self._view(depth) if self._rng.random() < 0.2 else f"({self.draw_query(depth)})"
+
+    def _inputs(self, depth):
+        return self._rng.sample([self._input(depth), self._input(depth - 1)], 2)
+
+    def _view(self, depth):
+        query = self.draw_query(depth)
+        name = f"v{len(self.earlier)}"
+        self.earlier[name] = query
+        return name
+
+    def _condition(self, table=""):
+        return self._pick(*CONDITIONS).format(table)
+
+    def _interval(self):
+        return f"INTERVAL {self._pick(3, 10, 20, 45)} MINUTE"
+
+    def _direction(self):
+        return self._pick("", "", " DESC", " NULLS FIRST", " DESC NULLS FIRST")
+
+    def _total_order(self):
+        return f"{self._pick(*'ttnxk')}{self._direction()}, k, t, n, x"
+
+    def _aggregate(self, choices):
+        return self._pick(*choices) + self._pick("", "", f" FILTER ({self._condition()})")
+
+    def _aggregates(self):
+        return f"({self._aggregate(INTEGER_AGGREGATES)})::BIGINT AS n, floor(4 * {self._aggregate(DOUBLE_AGGREGATES)}) / 4 AS x"
+
+    def _project(self, depth):
+        n = self._pick("n % 3", "coalesce(n, -1)", "unnest([n, n, 1])", "CASE WHEN x > 0 THEN n END")
+        columns = f"k, {self._pick('t', *BUCKETS)} AS t, {n} AS n, floor(x / 2) AS x"
+        return f"SELECT {self._pick('', 'DISTINCT')} {columns} FROM {self._input(depth)} WHERE {self._condition()}"
+
+    def _group(self, depth):
+        bucket = self._pick(*BUCKETS)
+        k, t, groups = self._pick(
+            ("k", bucket, self._pick("ALL", "1, 2")),
+            ("k", bucket, self._pick(f"ROLLUP (k, {bucket})", f"k, CUBE ({bucket})")),
+            ("k", "max(t)", "k"),
+            ("min(k)", bucket, "2"),
+            ("first(k ORDER BY t, k)", "min(t)", "x"),
+            ("max(k)", "min(t)", "()"),
+        )
+        having = self._pick("", "", "HAVING count(*) % 3 > 0", "HAVING max(x) > 0")
+        return f"SELECT {k} AS k, {t} AS t, {self._aggregates()} FROM {self._input(depth)} GROUP BY {groups} {having}"
+
+    def _slide(self, depth):
+        name = self._view(depth)
+        windows = self._pick(
+            f"hop({name}, t, INTERVAL 45 MINUTE, INTERVAL 20 MINUTE)", f"session({name}, k, t, {self._interval()})"
+        )
+        return f"SELECT k, {self._pick('window_start', 'window_end')} AS t, {self._aggregates()} FROM {windows} GROUP BY ALL"
+
+    def _frame(self, size):
+        start, end = self._pick(
+            (f"{size} PRECEDING", "CURRENT ROW"),
+            (f"{size} PRECEDING", f"{size} FOLLOWING"),
+            ("UNBOUNDED PRECEDING", "CURRENT ROW"),
+            ("UNBOUNDED PRECEDING", f"{size} PRECEDING"),
+            (f"{size} FOLLOWING", "UNBOUNDED FOLLOWING"),
+            ("CURRENT ROW", f"{size} FOLLOWING"),
+        )
+        return f"BETWEEN {start} AND {end}{self._pick('', '', ' EXCLUDE CURRENT ROW')}"
+
+    def _window(self, depth):
+        aggregate = self._aggregate(INTEGER_AGGREGATES)
+        total = f"ORDER BY {self._total_order()}"
+        tied = f"ORDER BY {self._pick(*'tnx')}{self._direction()}"
+        call, window = self._pick(
+            (self._pick("lag(n)", "lead(n)", "lag(n, 3, 0)", "lead(n IGNORE NULLS)"), total),
+            (self._pick("row_number()", "ntile(3)"), total),
+            (self._pick("rank()", "dense_rank()", aggregate), tied),
+            (self._pick(aggregate, "first_value(n)", "last_value(n IGNORE NULLS)"), f"{total} ROWS {self._frame(2)}"),
+            (aggregate, f"ORDER BY t{self._direction()} RANGE {self._frame(self._interval())}"),
+            (aggregate, self._pick("", f"{tied} GROUPS {self._frame(1)}", f"ORDER BY n RANGE {self._frame(2)}")),
+        )
+        return f"SELECT k, t, ({call} OVER ({self._partition()} {window}))::BIGINT AS n, x FROM {self._input(depth)}"
+
+    def _partition(self):
+        return self._pick("", "PARTITION BY k", "PARTITION BY k", f"PARTITION BY n % 2, {self._pick(*BUCKETS)}")
+
+    def _rank(self, depth):
+        source = self._input(depth)
+        order = f"ORDER BY {self._total_order()}"
+        return self._pick(
+            f"FROM {source} {order} LIMIT 7 OFFSET {self._pick(0, 2)}",
+            f"SELECT DISTINCT ON (k) * FROM {source} {order}",
+            f"FROM {source} QUALIFY row_number() OVER ({self._partition()} {order}) {self._pick('= 2', '<= 3', '> 2')}",
+            f"FROM {source} QUALIFY rank() OVER ({self._partition()} ORDER BY x{self._direction()}) < 4",
+        )
+
+    def _match(self):
+        match = self._pick(
+            "a.n = b.n AND a.k IS NOT DISTINCT FROM b.k",
+            "a.n = b.x",
+            f"a.k = b.k AND b.t BETWEEN a.t - {self._interval()} AND a.t + {self._interval()}",
+            f"b.t > a.t + INTERVAL 1 MINUTE AND b.t - {self._interval()} <= a.t AND a.n < b.n",
+            "a.n = b.n + 1 AND a.t >= b.t",
+            "(a.n = b.n AND a.x > b.x OR a.n = b.n AND a.k = 'a')",
+        )
+        return match + self._pick("", "", f" AND {self._condition('a.')}", f" AND {self._condition('b.')}")
+
+    def _join(self, depth):
+        left, right = self._inputs(depth)
+        kind = self._pick("INNER", "LEFT", "RIGHT", "FULL", "SEMI", "ANTI", "comma")
+        if kind in ("SEMI", "ANTI"):
+            return f"FROM {left} a {kind} JOIN {right} b ON {self._match()}"
+        columns = ", ".join(f"{self._pick(*'ab')}.{name}" for name in "ktnx")
+        if kind == "comma":
+            return f"SELECT {columns} FROM {left} a, {self._input(0)} c, {right} b WHERE {self._match()} AND c.t = b.t"
+        where = self._pick("", "", f"WHERE {self._condition(self._pick('a.', 'b.'))}")
+        on = self._pick("USING (k, n)", f"ON {self._match()}", f"ON {self._match()}")
+        return f"SELECT {columns} FROM {left} a {kind} JOIN {right} b {on} {where}"
+
+    def _join_nearest(self, depth):
+        left, right = self._inputs(depth)
+        on = f"{self._pick('a.k = b.k AND', '')} a.t {self._pick('>=', '>', '<', '<=')} b.t"
+        return f"SELECT a.k, b.t, a.n, a.x FROM {left} a ASOF {self._pick('', 'LEFT')} JOIN {right} b ON {on}"
+
+    def _correlate(self, depth):
+        left, right = self._inputs(depth)
+        matches = f"FROM {right} b WHERE {self._pick(self._match(), self._match(), self._condition())}"
+        negation = self._pick("", "NOT")
+        return self._pick(
+            f"FROM {left} a WHERE {negation} EXISTS ({matches})",
+            f"FROM {left} a WHERE {negation} n {self._pick('IN', 'IN', '>= ALL')} (SELECT n {matches})",
+            f"SELECT k, t, (SELECT {self._aggregate(INTEGER_AGGREGATES)} {matches})::BIGINT AS n, x FROM {left} a",
+            f"SELECT a.k, l.t, a.n, l.x FROM {left} a {self._pick('', 'LEFT')} JOIN "
+            f"LATERAL ({matches} ORDER BY {self._total_order()} LIMIT 2) l ON true",
+        )
+
+    def _combine(self, depth):
+        columns = "k, date_trunc('day', t) AS t, n % 2 AS n, sign(x)::DOUBLE AS x"
+        operator = f" {self._pick('UNION', 'EXCEPT', 'INTERSECT')} {self._pick('', 'ALL')} "
+        return operator.join(f"SELECT {columns} FROM {source}" for source in self._inputs(depth))
+
+    def _share(self, depth):
+        body = self._pick(
+            "SELECT a.k, b.t, a.n, b.x FROM shared a JOIN shared b ON a.k = b.k AND a.n = b.n + 1",
+            "FROM shared WHERE x >= (SELECT median(x) FROM shared)",
+            f"FROM shared UNION ALL FROM shared WHERE {self._condition()}",
+        )
+        return f"WITH shared AS ({self.draw_query(depth)}) {body}"
+
+
+def draw_view(seed, depth):
+    """Return a query with so many nested productions, and the views that it reads."""
+    grammar = Grammar(seed)
+    return grammar.draw_query(depth), grammar.earlier

@@ -1,0 +1,18 @@
+"""Random views are divided into nodes, and equal DuckDB."""
+
+import pytest
+
+from support.dataflows import check_view, plan, use_tiny_thresholds
+from support.random_views import draw_view
+from support.seeds import split_seeds
+
+
+@pytest.mark.parametrize("seed", split_seeds(range(120), default=6, unit=0))
+def test_random_view_equals_sql(seed, monkeypatch):
+    if seed % 2:
+        use_tiny_thresholds(monkeypatch)
+    select, earlier = draw_view(seed, depth=(1, 1, 2, 2, 3)[seed % 5])
+    print(earlier, select)
+    view = plan(select, **earlier)
+    check_view(view, seed)
+    assert not [node.kind for node in view.nodes if getattr(node, "kind", "").startswith("whole")]
