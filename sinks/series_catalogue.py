@@ -24,11 +24,11 @@ from cassandra.query import SimpleStatement
 from fluvial.cassandra import DRIVER_ERRORS, connected, prepare_cached
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, values_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, Spans
-from fluvial.columnar.view_layout import FIRST_MS, LAST_MS, ViewLayout
+from fluvial.columnar.view_layout import ViewLayout
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryError, QueryTable, describe_table, describe_tables
 from fluvial.query.plan import key_text
-from fluvial.query.tables import CATALOGUE, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
+from fluvial.query.tables import CATALOGUE, CATALOGUED_MS, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import (
     MAX_TIME_MS,
@@ -161,16 +161,21 @@ class SeriesCatalogue:
     def find_new_of_view(
         self, plan: InsertPlan, layout: ViewLayout, columns: Mapping[str, Column], rows: I64
     ) -> NewSeries | None:
-        """Like `find_new`. Only rows with a time count: what stands for null would make readers ask for 2,000 years."""
+        """Like `find_new`. See `CATALOGUED_MS`: what stands for null would make readers ask for 2,000 years."""
         if layout.time is None:
             return None
         unit_ms = 24 * HOUR_MS if layout.cql_types[layout.time] == "date" else 1
         times = values_of(columns, layout.time) * unit_ms
-        has_time = (times > FIRST_MS) & (times <= LAST_MS - unit_ms)
-        return self._find_new(plan, layout.key, longs(times), columns, rows[has_time[rows]])
+        return self._find_new(plan, layout.key, longs(times), columns, rows, CATALOGUED_MS)
 
     def _find_new(
-        self, plan: InsertPlan, names: Sequence[str], times: Column, columns: Mapping[str, Column], rows: I64
+        self,
+        plan: InsertPlan,
+        names: Sequence[str],
+        times: Column,
+        columns: Mapping[str, Column],
+        rows: I64,
+        catalogued: range = range(-MAX_TIME_MS, MAX_TIME_MS),
     ) -> NewSeries | None:
         if not len(rows) or not isinstance(times, Longs):
             return None
@@ -181,8 +186,9 @@ class SeriesCatalogue:
         groups, count = group_keys(packed)
         hour = np.floor_divide(times.values[rows], HOUR_MS) * HOUR_MS
         first, last = np.full(count, MAX_TIME_MS, np.int64), np.full(count, -MAX_TIME_MS, np.int64)
-        np.minimum.at(first, groups, hour)
-        np.maximum.at(last, groups, hour)
+        first_hours, last_hours = _as_bounds(hour, catalogued)
+        np.minimum.at(first, groups, first_hours)
+        np.maximum.at(last, groups, last_hours)
         sample = np.empty(count, np.int64)
         sample[groups[::-1]] = np.arange(len(rows))[::-1]
         prefix = plan.name.encode() + b"\0"
@@ -259,6 +265,12 @@ class SeriesCatalogue:
             for plan, stamp, chosen in zip(self._plans, written, which, strict=True)
             if chosen.any()
         )
+
+
+def _as_bounds(times: I64, catalogued: range) -> tuple[I64, I64]:
+    """Return times as first ones and as last ones. Those outside of a range become times that all others replace."""
+    is_inside = (times >= catalogued.start) & (times < catalogued.stop)
+    return np.where(is_inside, times, catalogued.stop), np.where(is_inside, times, catalogued.start)
 
 
 def open_catalogue(
@@ -359,6 +371,8 @@ def rebuild_series(
 
 def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[list[_Series], int]:
     """Return the series of a time slice, and the number of its partitions."""
+    if table.layout:
+        return _read_view_series(session, table) if table.time else ([], 0)
     if table.bucket is None:
         series = _latest_times(session, table)
         return series, len(series)
@@ -370,6 +384,24 @@ def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[lis
         buckets[key] = min(low, bucket), max(high, bucket)
         partitions += 1
     return list(_first_and_last_times(session, table, buckets, times)), partitions
+
+
+def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], int]:
+    from fluvial.query.views import RANK, scan_cells  # loads DuckDB
+
+    names = [name for name, _ in table.key]
+    series: dict[_Key, _Series] = {}
+    tokens = set()
+    for cells in scan_cells(session, table, [*names, table.time]):
+        first, last = _as_bounds(cells[table.time].to_numpy().astype("datetime64[ms]").view(np.int64), CATALOGUED_MS)
+        page_tokens, starts = np.unique(cells[RANK].to_numpy(), return_index=True)
+        tokens.update(page_tokens.tolist())
+        bounds = np.minimum.reduceat(first, starts).tolist(), np.maximum.reduceat(last, starts).tolist()
+        for start, first_ms, last_ms in zip(starts.tolist(), *bounds, strict=True):
+            key = tuple(cells[name][start].as_py() for name in names)
+            _, known_first, known_last = series.get(key, (key, first_ms, last_ms))
+            series[key] = key, min(known_first, first_ms), max(known_last, last_ms)
+    return list(series.values()), len(tokens)
 
 
 def _latest_times(session: Any, table: QueryTable) -> list[_Series]:

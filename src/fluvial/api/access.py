@@ -2,7 +2,7 @@
 
 import time
 from base64 import b64decode
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -10,6 +10,7 @@ from fluvial.alerts.stored import TABLE as ALERTS
 from fluvial.api.problems import ApiError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import event_topic_of, lineage
+from fluvial.plan.views.planned import PlannedView
 from fluvial.query import key_text
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
 from fluvial.sql import Permissions
@@ -227,6 +228,19 @@ def _api_key(header: str | None) -> str | None:
     return key if separator else None
 
 
+def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
+    """Return whether a view's key begins with the record key of its table, and no row depends on records of another id.
+
+    To combine the records of several ids, as in a rank or a share of the total, it would need a topic of its own.
+    """
+    outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
+    return (
+        bool(view.key)
+        and all(topic in topics_with_ids for topic in view.topics.values())
+        and view.nodes[-1].traits.partitioning == (outputs[view.key[0]],)
+    )
+
+
 def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     """Return the tables and alerts whose keys start with the id to which gateways apply a key's prefix.
 
@@ -245,7 +259,8 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     }
     tables = [(id_by_pipeline.get(p.name), p.table) for p in catalog.pipelines]
     tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings_target(0).table))
+    views = {view.name for view in catalog.views if _is_by_id(view, ids)}
     return SeriesById(
-        tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]),
+        tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views,
         alerts=frozenset(p.name for p in catalog.pipelines if id_by_pipeline.get(p.name) == p.key[:1]),
     )

@@ -11,10 +11,21 @@ from fluvial.stream_apps.shipped import DECLARATION as SHIPPED
 from fluvial.stream_apps.shipped import SENSOR_LATEST
 
 
+class DeclaredView(BaseModel):
+    """A view that runs."""
+
+    name: str
+    sql: str | None = Field(
+        description="its SELECT, which names other tables; null if the caller may not read `pipeline`"
+    )
+    sql_types: dict[str, str] = Field(description="by column")
+
+
 class DeclarationAnswer(BaseModel):
-    """The pipelines that run."""
+    """The pipelines and views that run."""
 
     tables: list[DeclaredTable] = []
+    views: list[DeclaredView] = []
     graph: list[GraphNode] | None = Field(None, description="null if the caller may not read `pipeline`")
     rules: list[str] = Field([], description="the alert rules whose alerts the caller may read")
 
@@ -37,6 +48,11 @@ class DeclarationAnswer(BaseModel):
         ]
         return DeclarationAnswer(
             tables=tables,
+            views=[
+                view if access.may_read("pipeline") else view.model_copy(update={"sql": None})
+                for view in self.views
+                if access.may_read(view.name)
+            ],
             graph=self.graph if access.may_read("pipeline") else None,
             rules=self.rules if access.grant.may_read("alerts") else [],
         )
@@ -48,13 +64,18 @@ def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAns
     pipelines = sorted(catalog.select(settings.worker.pipelines), key=lambda pipeline: pipeline.name in shipped)
     names = {pipeline.name for pipeline in pipelines}
     tables = describe_declared_tables(pipelines, series_by_id(catalog, "").tables)
-    graph = describe_graph(catalog, pipelines)
+    views = catalog.select_views(settings.worker.pipelines)
+    graph = describe_graph(catalog, pipelines, views)
     if settings.sink.raw_readings:
         tables.append(
             RAW_READINGS.model_copy(update={"latest": SENSOR_LATEST.name if SENSOR_LATEST.name in names else None})
         )
     return DeclarationAnswer(
         tables=tables,
+        views=[
+            DeclaredView(name=view.name, sql=view.declared.select, sql_types=dict(view.layout.columns))
+            for view in views
+        ],
         graph=graph,
         rules=[node.name for node in graph if node.kind == "rule"],
     )

@@ -7,8 +7,10 @@ from pydantic import BaseModel, Field
 
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.nodes import SHUFFLE
+from fluvial.plan.views.planned import PlannedView
 
-NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "rule"]
+NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "view", "rule"]
 
 
 class GraphInput(BaseModel):
@@ -19,7 +21,7 @@ class GraphInput(BaseModel):
 
 
 class GraphNode(BaseModel):
-    """A declared topic, lookup, join, pipeline or alert rule."""
+    """A declared topic, lookup, join, pipeline, view or alert rule."""
 
     id: str
     kind: NodeKind
@@ -30,9 +32,12 @@ class GraphNode(BaseModel):
     reads: list[str] = Field([], description="the topics in which workers or copiers can be behind with it")
 
 
-def describe_graph(catalog: Catalog, pipelines: Sequence[PlannedPipeline]) -> list[GraphNode]:
-    """Return the nodes of some of a catalog's pipelines, of what they read, and of their alert rules."""
+def describe_graph(
+    catalog: Catalog, pipelines: Sequence[PlannedPipeline], views: Sequence[PlannedView] = ()
+) -> list[GraphNode]:
+    """Return the nodes of some of a catalog's pipelines and views, of what they read, and of their alert rules."""
     nodes = {node.id: node for pipeline in pipelines for node in _nodes_of(pipeline, catalog)}
+    nodes |= {node.id: node for view in views for node in _nodes_of_view(view, catalog)}
     rules = [
         GraphNode(
             id=f"rule:{rule.name}",
@@ -79,6 +84,24 @@ def _nodes_of(pipeline: PlannedPipeline, catalog: Catalog) -> Iterator[GraphNode
         inputs=inputs,
         topic=pipeline.result_topic,
         reads=[pipeline.source],
+    )
+
+
+def _nodes_of_view(view: PlannedView, catalog: Catalog) -> Iterator[GraphNode]:
+    """Yield the node of a view, after those of its tables. It computes the views that it reads itself, so they are no inputs."""
+    topics = list(dict.fromkeys(table.topic for table in view.tables.values()))
+    for topic in topics:
+        if topic in catalog.event_topics:
+            yield from _topic_nodes(topic, catalog)
+    key = ", ".join(filter(None, (*view.key, view.time)))
+    yield GraphNode(
+        id=view.result_topic,
+        kind="view",
+        name=view.name,
+        details=f"by {key}" if key else "without a key",
+        inputs=[GraphInput(node=topic, is_repartitioned=SHUFFLE in view.topics) for topic in topics],
+        topic=view.result_topic,
+        reads=list(view.topics.values()),
     )
 
 

@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 import pyarrow.ipc
 
 from fluvial.api.problems import ApiError
-from fluvial.output.tabular import escape_formulas, escape_names, time_texts
+from fluvial.output.tabular import escape_formulas, escape_names, print_unusual, time_texts
 
 Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
 MEDIA_TYPES: Mapping[Format, str] = {
@@ -110,10 +110,11 @@ def _parse_accept(header: str) -> Sequence[tuple[str, float]]:
 
 def json_cells(column: pa.Array) -> pa.Array:
     """Return each value as JSON, as an Arrow string; NaN and infinities, which JSON lacks, are null."""
+    column = print_unusual(column)
     kind = column.type
     if pa.types.is_timestamp(kind) or pa.types.is_date(kind):
         texts = pc.binary_join_element_wise('"', instants(column), '"', "")
-    elif _is_number(kind):
+    elif _is_number(kind) or pa.types.is_decimal(kind):
         texts = _finite(column).cast(pa.string())
         if pa.types.is_floating(kind):
             # Many parsers read -0 as an integer, and lose the sign.
@@ -139,7 +140,7 @@ def json_rows(batch: pa.RecordBatch) -> pa.Array:
 def json_columns(column: pa.Array, edges: Sequence[int]) -> list[str]:
     """Return the values between consecutive edges as comma-separated JSON, for charts: times as epoch ms, dates as text."""
     if pa.types.is_timestamp(column.type):
-        column = column.cast(pa.int64())
+        column = column.cast(pa.timestamp("ms", column.type.tz), safe=False).cast(pa.int64())
     if len(column) <= SMALL_BATCH_ROWS and _is_number(column.type) and not pa.types.is_float32(column.type):
         values = column.to_pylist()
         with contextlib.suppress(ValueError):  # a NaN or an infinity
@@ -158,7 +159,7 @@ def join_texts(texts: pa.Array, separator: str) -> str:
 def instants(column: pa.Array) -> pa.Array:
     """Return times as RFC 3339 and dates as ISO 8601 text; without milliseconds if all are zero."""
     if pa.types.is_date(column.type):
-        return column.cast(pa.string())
+        return time_texts(column)
     if column.type.tz != "UTC" or column.type.unit == "us":
         texts = time_texts(column)
         is_whole = pc.all(pc.match_substring_regex(texts, r"\.000(\D|$)")).as_py()
@@ -178,7 +179,8 @@ def ndjson(batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
 
 def csv_cells(column: pa.Array) -> pa.Array:
     """Return a column for CSV: times as text, lists as JSON."""
-    if pa.types.is_timestamp(column.type):
+    column = print_unusual(column)
+    if pa.types.is_timestamp(column.type) or pa.types.is_date(column.type):
         return instants(column)
     if pa.types.is_list(column.type) or pa.types.is_binary(column.type):
         return pc.if_else(pc.is_valid(column), json_cells(column), None)

@@ -8,6 +8,7 @@ separate reader, up to the position of the shared one.
 import asyncio
 import contextlib
 import re
+from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
@@ -24,7 +25,8 @@ from fluvial.api.problems import ApiError
 from fluvial.archive.events import field_array, field_type
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource
-from fluvial.columnar.records import EventColumns, Longs, RecordColumns, take
+from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns, take
+from fluvial.columnar.view_layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.errors import TransportError
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
@@ -435,14 +437,17 @@ class ResultTopics:
         self._catalog = catalog
         self._schemas = schemas
         self._pipelines = {p.table.name: p for p in catalog.pipelines}
+        self._views = {view.name: view for view in catalog.views}
 
     def tables(self) -> Mapping[str, tuple[str, ...]]:
-        """Return the tables of all declared pipelines, with the names of their key columns."""
-        return {name: p.table.partition_key for name, p in sorted(self._pipelines.items())}
+        """Return the tables of all declared pipelines and views, with the names of their key columns."""
+        keys = {name: pipeline.table.partition_key for name, pipeline in self._pipelines.items()}
+        keys |= {name: view.layout.key for name, view in self._views.items()}
+        return dict(sorted(keys.items()))
 
     def topic_of(self, table: str) -> str:
         """Return a table's result topic."""
-        return self._pipelines[table].result_topic
+        return (self._views.get(table) or self._pipelines[table]).result_topic
 
     @asynccontextmanager
     async def reading(self, table: str) -> AsyncIterator[LiveReader]:
@@ -453,9 +458,12 @@ class ResultTopics:
         """
         topic = self.topic_of(table)
         partitions = (await asyncio.to_thread(partition_counts, self._kafka, {topic}))[topic]
-        pipeline = self._pipelines[table]
-        schema = self._catalog.schema_of(pipeline.result_topic)
-        rows = LiveRowEncoder(pipeline, schema, Decoder(schema, self._schemas))
+        schema = self._catalog.schema_of(topic)
+        decoder = Decoder(schema, self._schemas)
+        view = self._views.get(table)
+        rows = (
+            LiveViewEncoder(view.layout, decoder) if view else LiveRowEncoder(self._pipelines[table], schema, decoder)
+        )
         async with LogReader(self._kafka, {topic}, partition_bytes=PARTITION_BYTES) as reader:
             yield _TopicReader(
                 reader, rows, ErasedRowFilter(self._kafka, topic), [(topic, p) for p in range(partitions)]
@@ -465,9 +473,7 @@ class ResultTopics:
 class _TopicReader:
     """An open reader of a result topic."""
 
-    def __init__(
-        self, reader: LogReader, rows: "LiveRowEncoder", erased: ErasedRowFilter, places: list[PartitionId]
-    ) -> None:
+    def __init__(self, reader: LogReader, rows: "_Encoder", erased: ErasedRowFilter, places: list[PartitionId]) -> None:
         self._reader = reader
         self._rows = rows
         self._erased = erased
@@ -493,14 +499,11 @@ class _TopicReader:
         raise TransportError(f"{topic} has more partitions than before", hint="reconnect to read all of them")
 
 
-class LiveRowEncoder:
+class _Encoder(ABC):
     """Converts fetched results to rows as JSON. Records that are not rows are skipped."""
 
-    def __init__(self, pipeline: PlannedPipeline, schema: Mapping[str, Any], decoder: Decoder) -> None:
+    def __init__(self, decoder: Decoder) -> None:
         self._decoder = decoder
-        self._fields = {f["name"]: f["type"] for f in schema["fields"]}
-        self._key = pipeline.table.partition_key
-        self._aggregates = pipeline.short_form_columns
 
     def of(self, fetched: FetchedBatch, erased: ErasedRowFilter) -> LiveBatch:
         """Return the rows of a batch that are not erased. Call it in a thread."""
@@ -508,6 +511,43 @@ class LiveRowEncoder:
         rows = self._decoder.decode(records)
         remaining = replace(rows, ok=rows.ok & ~erased.find_erased(records, rows))
         return self.of_columns(records, remaining, fetched.next_offset)
+
+    @abstractmethod
+    def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
+        """Return the rows of decoded results."""
+
+
+class LiveViewEncoder(_Encoder):
+    """Encodes the rows of a view: its columns, then the row's identity and version. A deletion has only key and time."""
+
+    def __init__(self, layout: ViewLayout, decoder: Decoder) -> None:
+        super().__init__(decoder)
+        self._layout = layout
+
+    def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
+        """Return the rows of decoded results."""
+        from fluvial.columnar.view_rows import fields_to_cells  # loads DuckDB
+        from fluvial.columnar.view_values import read_values
+
+        layout = self._layout
+        good = np.flatnonzero(events.ok)
+        cells = fields_to_cells(layout, {name: take(column, good) for name, column in events.columns.items()})
+        batch = read_values(layout, cells, [*dict(layout.columns), ROW])
+        for name, version_field in zip((GENERATION, OFFSET), VERSION_FIELDS, strict=True):
+            batch = batch.append_column(name, pa.array(events.longs(version_field).values[good]))
+        blank = [name for name, _ in layout.columns if name not in (*layout.key, layout.time)]
+        rows = _encode_rows(records, good, batch, [cells[name] for name in layout.key], blank)
+        return LiveBatch(records.partition, rows, next_offset)
+
+
+class LiveRowEncoder(_Encoder):
+    """Encodes the rows of a pipeline."""
+
+    def __init__(self, pipeline: PlannedPipeline, schema: Mapping[str, Any], decoder: Decoder) -> None:
+        super().__init__(decoder)
+        self._fields = {f["name"]: f["type"] for f in schema["fields"]}
+        self._key = pipeline.table.partition_key
+        self._aggregates = pipeline.short_form_columns
 
     def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
         """Return the rows of decoded results."""
@@ -518,17 +558,25 @@ class LiveRowEncoder:
             columns[name] = field_array(column, field_type(avro, column))
         columns = limited(columns, self._aggregates)
         batch = pa.RecordBatch.from_arrays(list(columns.values()), list(columns))
-        keys = zip(*(columns[k].to_pylist() for k in self._key), strict=True) if self._key else [()] * len(good)
-        offsets = (records.offset[good] + 1).tolist()
-        rows = [
-            LiveRow(key_text(key), offset, text)
-            for key, offset, text in zip(keys, offsets, json_rows(batch).to_pylist(), strict=True)
-        ]
-        if len(deletions := np.flatnonzero(is_deletion(records)[good])):
-            texts = json_rows(batch.take(deletions).drop_columns(blank_fields(self._fields))).to_pylist()
-            for row, text in zip(deletions.tolist(), texts, strict=True):
-                rows[row] = replace(rows[row], json=text, kind="delete")
-        return LiveBatch(records.partition, tuple(rows), next_offset, _watermark(events, good))
+        rows = _encode_rows(records, good, batch, [columns[name] for name in self._key], blank_fields(self._fields))
+        return LiveBatch(records.partition, rows, next_offset, _watermark(events, good))
+
+
+def _encode_rows(
+    records: RecordColumns, good: I64, batch: pa.RecordBatch, key_columns: list[Any], blank: list[str]
+) -> tuple[LiveRow, ...]:
+    """Return the rows of the ``good`` records. Deletions lack the ``blank`` columns."""
+    keys = zip(*(column.to_pylist() for column in key_columns), strict=True) if key_columns else [()] * len(good)
+    offsets = (records.offset[good] + 1).tolist()
+    rows = [
+        LiveRow(key_text(key), offset, text)
+        for key, offset, text in zip(keys, offsets, json_rows(batch).to_pylist(), strict=True)
+    ]
+    if len(deletions := np.flatnonzero(is_deletion(records)[good])):
+        texts = json_rows(batch.take(deletions).drop_columns(blank)).to_pylist()
+        for row, text in zip(deletions.tolist(), texts, strict=True):
+            rows[row] = replace(rows[row], json=text, kind="delete")
+    return tuple(rows)
 
 
 def _watermark(events: EventColumns, good: "np.ndarray[tuple[int], np.dtype[np.int64]]") -> int | None:

@@ -24,7 +24,7 @@ class TableAnswer(BaseModel):
     name: str
     key: list[Named]
     bucket: str | None
-    time: str
+    time: str | None = Field(description="null in a view without a time, which has no bucket either")
     columns: list[Named]
     window_ms: int | None
     final: bool

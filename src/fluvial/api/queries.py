@@ -27,14 +27,15 @@ from fluvial.api.formats import MEDIA_TYPES, Format, dumps, join_texts, json_col
 from fluvial.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
 from fluvial.api.problems import ApiError
 from fluvial.api.reader import ApiReader
-from fluvial.columnar.arrow import KeyTextError, arrow_type
+from fluvial.columnar.arrow import KeyTextError
+from fluvial.declare.calendars import load_zone
 from fluvial.declare.windows import AlignedWindow, Window
 from fluvial.errors import FluvialError
 from fluvial.output.tabular import in_zone
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
-from fluvial.query import Page, Position, Query, QueryError, QueryTable, iso, plan
+from fluvial.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
 from fluvial.query.fill import Fill, FillingReader, filled_table, parse_fill, seen_in_catalogue
-from fluvial.query.plan import NoAnswerError, QueryTooLargeError
+from fluvial.query.plan import NoAnswerError, QueryTooLargeError, parse_keys
 
 # Columns that are also read, to determine whether the response can still change.
 _SETTLED = ("window_end", "final")
@@ -64,8 +65,8 @@ class PlannedQuery:
     @property
     def schema(self) -> pa.Schema:
         """The Arrow schema of the response."""
-        kinds = dict(self.table.columns)
-        schema = pa.schema([(name, arrow_type(kinds[name])) for name in self.columns])
+        kinds = self.table.arrow_types
+        schema = pa.schema([(name, kinds[name]) for name in self.columns])
         return schema if self.zone is None else in_zone(schema.empty_table(), self.zone).schema
 
     def rows_of(self, page: Page) -> pa.RecordBatch:
@@ -92,20 +93,23 @@ def plan_query(
     place = cursors.read(request.canonical, request.cursor) if request.cursor is not None else None
     table = _table(reader, request, None if place is None else place[0], access)
     asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
-    if request.span is None and table.bucket is not None and not asks_for_newest:
+    if request.span is None and table.bucket is not None and table.layout is None and not asks_for_newest:
         raise missing_bound("from")
     table, fill = _filled(table, request, (windows or {}).get(table.name))
     _check_columns(table, request)
     after = None if place is None else _position(place)
     names = [name for name, _ in table.key]
     keyed = names if len(request.keys) > 1 or not request.columns else []
-    wanted = request.columns or tuple(name for name, _ in table.columns if name != table.bucket)
-    columns = tuple(dict.fromkeys((*keyed, table.time, *wanted) if request.columns else wanted))
+    wanted = request.columns or tuple(name for name, _ in table.columns if name != table.bucket_column)
+    columns = tuple(dict.fromkeys(filter(None, (*keyed, table.time, *wanted)) if request.columns else wanted))
     known = {name for name, _ in table.columns}
     read = (*columns, *(c for c in _SETTLED if c in known))
+    span = request.span
+    if span and request.zone:
+        span = TimeRange(*(table.localize(bound, load_zone(request.zone)) for bound in (span.begin, span.end)))
     try:
         query = plan(
-            table, request.keys, request.span, columns=tuple(dict.fromkeys(read)), order=request.order,
+            table, request.keys, span, columns=tuple(dict.fromkeys(read)), order=request.order,
             limit=request.limit, after=after,
         )  # fmt: skip
     except KeyTextError as e:
@@ -186,7 +190,7 @@ def next_cursor(
     query = planned.query
     if last is None or not query.limit or rows < query.limit:
         return None
-    more = replace(query, columns=(query.table.time,), limit=1, after=last)
+    more = replace(query, columns=(query.table.time or query.columns[0],), limit=1, after=last)
     if next(iter(pages(reader, more, planned.consistency, planned.fill)), None) is None:
         return None
     return cursors.make(planned.canonical, _place(query.table.name, last))
@@ -233,6 +237,22 @@ def check_keys(table: str, names: Sequence[str], keys: Sequence[tuple[str, ...]]
             )  # fmt: skip
 
 
+def stored_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> Sequence[tuple[Any, ...]]:
+    """Return keys as a table has them. In a view, several texts mean the same key, such as 1.5 and 1.50.
+
+    Raises:
+        ApiError: a text is no value of its column.
+    """
+    if table.layout is None or not table.key:
+        return keys
+    from fluvial.columnar.view_values import key_cells  # loads DuckDB
+
+    try:
+        return key_cells(table.layout, parse_keys(table, keys))
+    except KeyTextError as e:
+        raise ApiError("bad-key", e.message[:300], where="key", hint=e.hint) from None
+
+
 def _table(reader: ApiReader, request: RowsRequest, chosen: str | None, access: ReadAccess) -> QueryTable:
     if not request.table.endswith(AUTO) or chosen is not None:
         return find_table(tables(reader), chosen or request.table, access)
@@ -258,12 +278,12 @@ def _table(reader: ApiReader, request: RowsRequest, chosen: str | None, access: 
 
 
 def _check_columns(table: QueryTable, request: RowsRequest) -> None:
-    if table.key and not request.keys:
+    if table.key and table.time and not request.keys:
         parts = ",".join(name for name, _ in table.key)
         raise ApiError("bad-parameter", f"key is required for {table.name}", where="key", hint=f"use key={parts}")
     check_keys(table.name, tuple(name for name, _ in table.key), request.keys)
     known = [name for name, _ in table.columns]
-    unknown = [c[:64] for c in request.columns if c not in known]
+    unknown = [c[:64] for c in request.columns if c not in table.arrow_types]
     if unknown:
         raise ApiError(
             "bad-parameter", f"{table.name} has no column {', '.join(unknown)[:200]}", where="columns",
@@ -337,7 +357,7 @@ def whole_body(
     content = text.encode()
     etag = None
     packed = packed and len(content) >= MIN_GZIP_BYTES
-    final = cursor is None and _all_final(found)
+    final = cursor is None and planned.table.final and _all_final(found)
     if final:
         digest = hashlib.sha256(content).hexdigest()[:32]
         etag = f'"{digest}{"-gzip" if packed else ""}"'
@@ -367,7 +387,7 @@ def _rows(planned: PlannedQuery, found: list[Page], cursor: str | None) -> str:
 
 def _columns(planned: PlannedQuery, found: list[Page], cursor: str | None) -> str:
     """Encode all keys from the first to the last one of the response, including those without rows."""
-    names = [name for name, _ in planned.table.key]
+    names = [name for name, _ in planned.table.key] if any(planned.query.keys) else []
     shown = [c for c in planned.columns if c not in names]
     first = planned.query.after.key if planned.query.after else 0
     end = found[-1].last.key + 1 if found and cursor else len(planned.query.keys)

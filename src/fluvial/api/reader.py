@@ -4,6 +4,7 @@ All calls block; the application makes them in threads.
 """
 
 import copy
+import re
 import threading
 import time
 from collections import OrderedDict
@@ -39,6 +40,8 @@ FILLED_SECONDS = 10.0
 # Limits of what a stream holds for a slow client. With the reader's defaults, 50 streams of 200 keys each took 1.2 GB.
 STREAM_ROWS = 5_000
 STREAMED_AHEAD = 8
+# The columns of views can have any name.
+_QUOTED_NAME = re.compile(r'"[^"]*"')
 
 
 class ApiReader(Protocol):
@@ -199,7 +202,7 @@ def only_select(cql: str) -> str:
     Raises:
         NotASelectError: it is not.
     """
-    if not cql.lstrip()[:7].upper() == "SELECT " or ";" in cql:
+    if not cql.lstrip()[:7].upper() == "SELECT " or ";" in _QUOTED_NAME.sub("", cql):
         raise NotASelectError(f"not a SELECT: {cql[:60]}", hint="the API only reads")
     return cql
 

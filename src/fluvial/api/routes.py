@@ -75,7 +75,7 @@ async def tables(parameters: Annotated[NoParameters, Query()], api: CurrentApi, 
 
 @tables_router.get("/v1/series", response_model=SeriesAnswer, summary="Series of a table")
 async def series(parameters: Annotated[SeriesParameters, Query()], api: CurrentApi, access: Caller) -> Response:
-    """The keys that have rows in a table, with their first and last hour, ordered by text."""
+    """The keys that have rows in a table, with their first and last hour, ordered by text unless it has no time."""
     canonical = json.dumps(["series", parameters.table, parameters.prefix])
     after = api.cursors.read(canonical, parameters.cursor) if parameters.cursor is not None else None
 
@@ -113,8 +113,8 @@ def _shown(table: QueryTable) -> dict[str, Any]:
         "name": table.name,
         "key": [{"name": name, "type": kind} for name, kind in table.key],
         "bucket": table.bucket,
-        "time": table.time,
-        "columns": [{"name": name, "type": kind} for name, kind in table.columns if name != table.bucket],
+        "time": table.time or None,
+        "columns": [{"name": name, "type": kind} for name, kind in table.columns if name != table.bucket_column],
         "window_ms": table.window_ms,
         "final": table.final,
     }
@@ -158,7 +158,7 @@ rows_router = APIRouter(responses=PROBLEMS, route_class=ModelRoute)
 async def query(
     parameters: Annotated[RowsParameters, Query()], request: Request, api: CurrentApi, access: Caller
 ) -> Response:
-    """Rows of some keys with from ≤ time < to, key by key.
+    """Rows of some keys with from ≤ time < to, key by key. A view needs no range and, if it has no time, no key.
 
     JSON responses have at most `limit` rows, and the cursor of the next response in `next`; ndjson, csv and arrow are
     streamed and contain all rows, unless there is a limit. A response has an ETag if all of its rows are final.
@@ -246,6 +246,9 @@ async def live(
     for key in parts:
         access.check_series(key)
     wanted = [key_text(k) for k in parts]
+    if parts and any(view.name == parameters.table for view in api.declaration.views):
+        table = queries.find_table(await api.in_thread(queries.tables, api.reader), parameters.table, access)
+        wanted = [key_text(key) for key in await api.in_thread(queries.stored_keys, table, parts)]
     named = request.headers.get("last-event-id")
     stack = AsyncExitStack()
     after = parse_last_event_id(named) if named else None

@@ -16,11 +16,13 @@ from fluvial.avro.schema import SchemaSource
 from fluvial.columnar.arrow import spans_to_binary
 from fluvial.columnar.arrow_columns import column_to_arrow
 from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Mask, RecordColumns, Spans, StringLists, take
+from fluvial.columnar.view_layout import DELETED
 from fluvial.query.plan import limited
 from fluvial.transport.deletions import blank_fields, is_deletion
 from fluvial.transport.erased import ErasedWindows, erased_rows
 
 RESULTS_NAMESPACE = "fluvial.results"
+VIEWS_NAMESPACE = "fluvial.views"
 ERROR = "decode_error"
 RESERVED = frozenset({"topic", "partition", "log_date", "offset", "timestamp", "record_key", ERROR})
 _BEFORE = [RECORD.field("offset"), RECORD.field("timestamp"), pa.field("record_key", pa.binary())]
@@ -49,7 +51,7 @@ def event_row_format(
 
     A record that cannot be decoded becomes a row without fields, with the reason in ``decode_error``. Ticks and other
     records without a value are omitted. ``aggregates`` and ``erased`` are those of a result topic, in which a deletion
-    becomes a row whose aggregates and ``final`` are null. If the registry does not answer,
+    becomes a row whose aggregates and ``final`` are null, or in a view has `DELETED`. If the registry does not answer,
     the conversion raises `RegistryUnavailableError`.
     """
     decoder = Decoder(schema, schemas)
@@ -58,6 +60,8 @@ def event_row_format(
     columns = decoder.decode(RecordColumns("", 0, nothing, nothing, spans, spans, nothing, 0)).columns
     types = {f["name"]: field_type(f["type"], columns[f["name"]]) for f in schema["fields"]}
     fields = [pa.field(column_name(name), kind) for name, kind in types.items()]
+    is_view = schema.get("namespace") == VIEWS_NAMESPACE
+    fields += [pa.field(DELETED, pa.bool_())] if is_view else []
     made = pa.schema([*_BEFORE, *fields, pa.field(ERROR, pa.string())])
 
     def make(records: RecordColumns, _: Mask) -> pa.RecordBatch:
@@ -81,6 +85,7 @@ def event_row_format(
             for name, kind in types.items()
         }
         arrays += limited(columns, aggregates).values()
+        arrays += [pa.array(is_deletion(records)[rows])] if is_view else []
         arrays.append(pa.array([why[i] for i in rows.tolist()], pa.string()))
         return pa.RecordBatch.from_arrays(arrays, schema=made)
 
@@ -93,6 +98,8 @@ def result_row_format(
 ) -> RowFormat:
     """Return the same conversion for a result topic, without its early rows."""
     rows = event_row_format(schema, schemas, aggregates, erased)
+    if schema.get("namespace") == VIEWS_NAMESPACE:
+        return replace(rows, content=RESULTS)
 
     def make(records: RecordColumns, log_append: Mask) -> pa.RecordBatch:
         batch = rows.make(records, log_append)

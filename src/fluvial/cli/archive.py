@@ -34,7 +34,7 @@ def archive(
     results: Annotated[
         list[str] | None,
         typer.Option(
-            help="Write the final rows of a pipeline as typed columns, by default into cassandra.results_archive."
+            help="Write the final rows of a pipeline or view as typed columns, by default into cassandra.results_archive."
         ),
     ] = None,
     follow: Annotated[
@@ -101,7 +101,7 @@ def archive(
     settings = settings_for({})
     topics = [settings.kafka.topic(t) for t in topics or []]
     if not topics and not results:
-        raise typer.BadParameter("name topics, or a pipeline with --results")
+        raise typer.BadParameter("name topics, or a pipeline or view with --results")
     place = to
     if place is None and not topics and (default := settings.cassandra.results_archive):
         place = archive_place(default)
@@ -151,7 +151,7 @@ def archive(
 def _row_formats(
     settings: "Settings", held: ExitStack, topics: list[str], results: list[str]
 ) -> "dict[str, RowFormat]":
-    """Return the formats of decoded topics, and of the result topics of pipelines; they are usable until ``held`` ends.
+    """Return the formats of decoded topics, and of the result topics of tables; they are usable until ``held`` ends.
 
     Raises:
         PipelineError: a pipeline is not declared.
@@ -166,15 +166,17 @@ def _row_formats(
     registry = held.enter_context(Registry(settings.registry))
     catalog = load_catalog(settings)
     aggregates = {p.result_topic: p.short_form_columns for p in catalog.pipelines}
+    aggregates |= {view.result_topic: () for view in catalog.views}
     _, erased = read_erased_rows(settings.kafka, aggregates)
     found = {
         t: event_row_format(catalog.schema_of(t), registry, aggregates.get(t, ()), erased.get(t, ())) for t in topics
     }
-    for pipeline in catalog.select(",".join(results)):
-        if pipeline.name in results:
-            schema = catalog.schema_of(pipeline.result_topic)
-            found[pipeline.result_topic] = result_row_format(
-                schema, registry, pipeline.short_form_columns, erased.get(pipeline.result_topic, ())
+    result_topics = {pipeline.name: pipeline.result_topic for pipeline in catalog.select(",".join(results))}
+    result_topics |= {view.name: view.result_topic for view in catalog.views}
+    for name, topic in result_topics.items():
+        if name in results:
+            found[topic] = result_row_format(
+                catalog.schema_of(topic), registry, aggregates[topic], erased.get(topic, ())
             )
     return found
 

@@ -276,7 +276,9 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     base, colon, resolution = request.table.partition(":")
     is_auto = request.resolution or (colon and resolution == "auto")
     shape = None if is_auto else describe_table(session, keyspace, request.table)
-    if shape is not None and shape.bucket is None:
+    if shape is not None and (shape.bucket is None or shape.layout):
+        since = shape.localize(since, zone)
+        until = shape.localize(until, zone)
         span = TimeRange(since if request.start else ALL_TIME.begin, until if request.end else ALL_TIME.end)
     elif request.start is None and request.latest is None:
         example = " ".join([f"fluvial {request.command}", request.table, *(request.parts or ["KEY…"])])
@@ -287,8 +289,8 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
         shape = filled_table(shape)
     keys = [list(request.parts)] if request.parts or not request.keys else []
     keys += [list(parse_key(text)) for text in request.keys]
-    selected = list(dict.fromkeys([shape.time, *request.columns])) if request.columns else []
-    if all(len(key) == len(shape.key) for key in keys):
+    selected = list(dict.fromkeys(filter(None, [shape.time, *request.columns]))) if request.columns else []
+    if all(len(key) == len(shape.key) for key in keys) or not (shape.time or any(keys)):
         return plan(shape, keys, span, columns=selected, order=request.order, limit=request.limit)
     try:
         return plan(shape, [next(key for key in keys if len(key) != len(shape.key))], span)
@@ -320,7 +322,7 @@ def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
         span = "" if end == ALL_TIME.end else f" before {iso(end)}"
     else:
         span = f" from {iso(begin)}" + ("" if end == ALL_TIME.end else f" to {iso(end)}")
-    typer.echo(f"No rows of {query.table.name} for {keys}{span}.", err=True)
+    typer.echo(f"No rows of {query.table.name}{keys and ' for '}{keys}{span}.", err=True)
     some = known_keys(session, query.table)
     if some and not {tuple(map(str, key)) for key in query.keys} & set(some):
         typer.echo("Keys that exist: " + ", ".join(" ".join(k) for k in some), err=True)

@@ -99,7 +99,8 @@ def query(
 ) -> None:
     """Print results by key and time.
 
-    The range includes its start and excludes its end. A table of latest events, such as sensor_latest, needs none.
+    The range includes its start and excludes its end. A table of latest events, such as sensor_latest, needs none,
+    and neither does a view. A view without a time column needs no key either.
 
     Data go to stdout, everything else to stderr. csv, json, parquet and arrow are written while rows are read, so their
     number is not limited by memory. Their times are UTC unless --zone is given.
@@ -216,7 +217,7 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
         if len(data) == 0:
             report_no_rows(session, found, request.latest)
     constant = [name for name, _ in found.table.key] if len(found.keys) == 1 else []
-    shown = readable_columns(data, constant) if fmt == "table" and not request.columns else data
+    shown = readable_columns(data, constant) if fmt == "table" and not (request.columns or found.table.layout) else data
     shown = in_zone(shown, shown_zone)
     if output is not None:
         with atomic_file(output) as file:
@@ -326,7 +327,7 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
     found = _series(data, query)
     for name, rows in found:
         lines = draw_text(
-            plot_series(rows, query.table.time, columns),
+            plot_series(rows, query.table.time, columns or _default_columns(query.table)),
             width=size.columns,
             height=max(min(ROWS_OF_TEXT, size.lines - 4), 4),
             title=title if title and len(found) == 1 else f"{title or query.table.name} {name}",
@@ -343,8 +344,14 @@ def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", outp
 
     lines = _series(data, query)
     shown = title or (f"{query.table.name} {lines[0][0]}" if len(lines) == 1 else query.table.name)
+    columns = columns or _default_columns(query.table)
     draw_image(output, lines, time=query.table.time, columns=columns, title=shown, step_ms=query.table.window_ms)
     typer.echo(f"{len(data):,} rows of {len(lines)} series drawn in {output}.", err=True)
+
+
+def _default_columns(table: "QueryTable") -> list[str]:
+    """Return the columns of a view, of which the first number is drawn. Those of pipelines have known names."""
+    return [name for name, _ in table.columns if name != table.time] if table.layout else []
 
 
 def _with_band(request: QueryRequest) -> QueryRequest:
@@ -360,12 +367,18 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
         PlotError: there are too many series.
     """
     t = query.table
+    if t.layout:
+        data = _as_plotted(data, t)
     # Series with the same key, such as a site's sensors, are distinguished by the other clustering columns.
     others = [c for c in t.then if t.window_ms is not None and c in data.column_names]
     found = []
     for key in query.keys:
-        named = {name: value for (name, _), value in zip(t.key, key, strict=True) if name in data.column_names}
-        rows = _only(data, named)
+        named = {
+            name: str(value) if t.layout else value
+            for (name, _), value in zip(t.key, key, strict=True)
+            if name in data.column_names
+        }
+        rows = data if len(query.keys) == 1 else _only(data, named)
         if not others:
             found += [(" ".join(map(str, key)), rows)] if len(rows) else []
             continue
@@ -374,6 +387,25 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
             found.append((" ".join(map(str, (*key, *other))), _only(rows, named)))
     _check_series_count(len(found))
     return found
+
+
+def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
+    """Return the rows of a view that have a time, with their numbers as doubles and their keys as texts."""
+    import pyarrow as pa
+    import pyarrow.compute as pc
+
+    from fluvial.columnar.view_layout import NULL_KEY
+    from fluvial.output.plotting import PlotError
+    from fluvial.output.tabular import is_number
+    from fluvial.query.tables import CATALOGUED_MS
+
+    if not table.time:
+        raise PlotError(f"{table.name} has no time column", hint=f"fluvial query {table.name}")
+    columns = {f.name: rows[f.name].cast(pa.float64(), safe=False) for f in rows.schema if is_number(f.type)}
+    for name in dict(table.key).keys() & rows.column_names:
+        columns[name] = [NULL_KEY if part is None else str(part) for part in rows[name].to_pylist()]
+    times = columns[table.time] = rows[table.time].cast(pa.timestamp("ms"), safe=False).cast(pa.int64())
+    return pa.table(columns).filter(pc.and_(pc.greater(times, CATALOGUED_MS.start), pc.less(times, CATALOGUED_MS.stop)))
 
 
 def _only(rows: "pa.Table", named: "Mapping[str, Any]") -> "pa.Table":
@@ -493,7 +525,7 @@ def _as_rows(tables: "list[QueryTable]") -> "pa.Table":
             "table": [t.name for t in tables],
             "key": pa.array([[name for name, _ in t.key] for t in tables], pa.list_(pa.string())),
             "bucket": pa.array([t.bucket for t in tables], pa.string()),
-            "time": [t.time for t in tables],
+            "time": [t.time or None for t in tables],
             "window_ms": pa.array([t.window_ms for t in tables], pa.int64()),
             "columns": pa.array([[f"{n} {k}" for n, k in t.columns] for t in tables], pa.list_(pa.string())),
         }

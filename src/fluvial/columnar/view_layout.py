@@ -24,8 +24,17 @@ ALL_EXACT = "{}"
 # Cells have times of the years 1 to 9999, which all drivers can read. A null time in the primary key is the first of them.
 FIRST_MS = -62_135_596_800_000
 LAST_MS = 253_402_300_799_999
+# What users write for a null part of a key.
+NULL_KEY = "(null)"
+# A column that readers derive on request: a text that is the same in all versions of a row, and in no other row.
+ROW = "fluvial_row"
 # The fields of a record that are its version, as in the rows of pipelines.
 VERSION_FIELDS = {"generation": "int", "source_offset": "bigint"}
+# Their names beside the view's own columns.
+GENERATION = "fluvial_generation"
+OFFSET = "fluvial_offset"
+# In archives: whether a record deletes its row.
+DELETED = "fluvial_deleted"
 
 _COMMENT_PREFIX = "Rows of a view: "
 # Arrow would lose values of these types.

@@ -212,6 +212,11 @@ def _as_cells(array: Any, cql_type: str) -> Any:
     return (array.cast(pa.int32()) if cql_type == "date" else array).cast(arrow_type(cql_type))
 
 
+def print_values(values: Any) -> pa.Array:
+    """Return a column of any type as DuckDB prints it."""
+    return _run("SELECT c0::VARCHAR FROM input", [values])[0].cast(pa.string()).combine_chunks()
+
+
 def _quote(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 

@@ -12,6 +12,7 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.cassandra import close, connect
+from fluvial.columnar.view_layout import NULL_KEY
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.topics import Topic
@@ -29,7 +30,7 @@ from fluvial.settings import Settings, settings_from
 from fluvial.sql import Database
 from fluvial.stream_apps.loading import load_catalog, try_user_code
 
-Key = str | int | Sequence[str | int]
+Key = str | int | Sequence[str | int | None] | None
 
 # Cassandra does not order concurrent changes of its schema, not even those of different keyspaces.
 _provisioning = threading.Lock()
@@ -190,7 +191,7 @@ class Fluvial:
         """Return the rows of some keys, key after key, whose windows start in a range.
 
         Args:
-            table: a pipeline, or the name of its table.
+            table: a pipeline, or the name of a table or view. A view needs no range and, without a time, no keys.
             keys: each is a value, or a tuple with a value per key field. A total over everything has none.
             start: a datetime with a zone, or a text such as ``"2026-03-01"`` (UTC) or ``"-6h"``. A table of `Latest`
                 needs none. Without it, ``order="newest"`` and a ``limit`` give the newest rows of any age.
@@ -204,7 +205,10 @@ class Fluvial:
         """
         now = datetime.now(UTC)
         span = None if start is None and end == "now" else _time_range(start, end, now)
-        texts = [[str(part) for part in (key if isinstance(key, list | tuple) else [key])] for key in keys]
+        texts = [
+            [NULL_KEY if part is None else str(part) for part in (key if isinstance(key, list | tuple) else [key])]
+            for key in keys
+        ]
         selected = [columns] if isinstance(columns, str) else columns
 
         def read_rows() -> pa.Table:

@@ -5,6 +5,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, TypeVar, cast
 
@@ -24,6 +25,8 @@ PROVENANCE = frozenset({"generation", "source_partition", "source_offset", "wind
 Rows = TypeVar("Rows", bound=Any)
 
 LISTED = 5
+_encode_json = json.JSONEncoder(ensure_ascii=False).encode
+_PLAIN_TYPES = (pa.string(), pa.large_string(), pa.bool_(), pa.null())
 _WHOLE_SECOND = re.compile(r"(T\d\d:\d\d:\d\d)\.000(Z|[+-]\d\d:\d\d|)$")
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 # Spreadsheets read a cell as a formula if it begins with one of these signs, also in full-width form.
@@ -46,11 +49,12 @@ def write(table: pa.Table, fmt: Format, out: BinaryIO) -> None:
             pyarrow.csv.write_csv(_escape_all_formulas(_flat(table)), out)
         case "json":
             for row in _plain(table).to_pylist():
-                out.write(json.dumps({k: _finite(v) for k, v in row.items()}, ensure_ascii=False).encode() + b"\n")
+                members = ", ".join(f"{_json_text(name)}: {_json_text(value)}" for name, value in row.items())
+                out.write(f"{{{members}}}\n".encode())
         case "parquet":
             import pyarrow.parquet as pq
 
-            pq.write_table(table, out, compression="zstd")
+            pq.write_table(_without_intervals(table), out, compression="zstd")
         case "arrow":
             with pyarrow.ipc.new_stream(out, table.schema) as stream:
                 stream.write_table(table)
@@ -101,8 +105,8 @@ def _opened(schema: pa.Schema, fmt: Format, out: BinaryIO) -> Iterator[Callable[
         case "parquet":
             import pyarrow.parquet as pq
 
-            with pq.ParquetWriter(out, schema, compression="zstd") as parquet:
-                yield parquet.write_table
+            with pq.ParquetWriter(out, _without_intervals(schema.empty_table()).schema, compression="zstd") as parquet:
+                yield lambda table: parquet.write_table(_without_intervals(table))
         case "arrow":
             with pyarrow.ipc.new_stream(out, schema) as stream:
                 yield stream.write_table
@@ -116,7 +120,7 @@ def align_columns(table: pa.Table) -> str:
     Lists are cut to their first five items; the other formats have all of them.
     """
     shown = _plain(table)
-    right = [pa.types.is_integer(f.type) or pa.types.is_floating(f.type) for f in table.schema]
+    right = [is_number(f.type) for f in table.schema]
     cells = [[_text(v) for v in column.to_pylist()] for column in shown.columns]
     lines = aligned_lines([[printable(name) for name in shown.column_names], *zip(*cells, strict=True)], right)
     return "\n".join(lines) + "\n"
@@ -131,12 +135,37 @@ def in_zone(rows: Rows, zone: str | None) -> Rows:
     """Return a table or batch whose times are the same instants, shown in a time zone. None changes nothing."""
     if zone is None:
         return rows
-    types = [pa.timestamp(kind.unit, zone) if pa.types.is_timestamp(kind) else kind for kind in rows.schema.types]
+    types = [pa.timestamp(kind.unit, zone) if getattr(kind, "tz", None) else kind for kind in rows.schema.types]
     return cast(Rows, rows.cast(pa.schema(zip(rows.schema.names, types, strict=True))))
 
 
+def is_number(kind: pa.DataType) -> bool:
+    """Return whether a type is that of integers, decimals or floating-point numbers."""
+    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
+
+
+def print_unusual(column: Any) -> Any:
+    """Return a column of intervals, structs or the like as DuckDB prints it, and any other unchanged."""
+    kind = column.type
+    item = kind.value_type if pa.types.is_list(kind) else kind
+    is_scalar = pa.types.is_timestamp(kind) or pa.types.is_decimal(kind) or kind in (pa.date32(), pa.binary())
+    if is_scalar or pa.types.is_integer(item) or pa.types.is_floating(item) or item in _PLAIN_TYPES:
+        return column
+    from fluvial.columnar.view_rows import print_values  # loads DuckDB
+
+    return print_values(column)
+
+
 def time_texts(column: Any) -> Any:
-    """Return times as RFC 3339 with the offset of their zone, if they have one; with µs only if some have any."""
+    """Return dates and times as RFC 3339 with the offset of their zone, if they have one; with µs only if some have any."""
+    numbers = column.cast(pa.int32() if column.type == pa.date32() else pa.int64())
+    # DuckDB's infinities are the greatest number and its negation.
+    is_infinite = pc.equal(pc.abs(numbers), (1 << (numbers.type.bit_width - 1)) - 1)
+    if pc.any(is_infinite).as_py():
+        infinities = pc.if_else(pc.less(numbers, 0), "-infinity", "infinity")
+        return pc.if_else(is_infinite, infinities, time_texts(pc.if_else(is_infinite, None, column)))
+    if column.type == pa.date32():
+        return column.cast(pa.string())
     zone = column.type.tz
     if column.type.unit == "us":
         with suppress(pa.ArrowInvalid):
@@ -171,6 +200,8 @@ def _text(value: Any) -> str:
             return "yes" if value else "no"
         case float():
             return f"{value:.6g}"
+        case Decimal():
+            return f"{value:f}"
         case list():
             shown = ", ".join(_text(v) for v in value[:LISTED])
             return f"{shown} … {len(value) - LISTED} more" if len(value) > LISTED else shown
@@ -185,15 +216,21 @@ def printable(text: str) -> str:
 
 
 def _plain(table: pa.Table) -> pa.Table:
-    """Return a table with times and dates as text."""
+    """Return a table with only numbers, booleans, texts and their lists."""
     columns = []
     for column in table.columns:
-        if pa.types.is_timestamp(column.type):
+        if pa.types.is_timestamp(column.type) or column.type == pa.date32():
             columns.append(time_texts(column))
-        elif pa.types.is_date(column.type):
-            columns.append(pc.strftime(column, "%Y-%m-%d"))
+        elif column.type == pa.binary():
+            columns.append(pa.array([None if blob is None else blob.hex() for blob in column.to_pylist()], pa.string()))
         else:
-            columns.append(column)
+            columns.append(print_unusual(column))
+    return pa.Table.from_arrays(columns, names=table.column_names)
+
+
+def _without_intervals(table: pa.Table) -> pa.Table:
+    """Return a table with its intervals as text, because Arrow cannot write them to Parquet."""
+    columns = [print_unusual(c) if str(pa.month_day_nano_interval()) in str(c.type) else c for c in table.columns]
     return pa.Table.from_arrays(columns, names=table.column_names)
 
 
@@ -213,6 +250,12 @@ def _escape_all_formulas(flat: pa.Table) -> pa.Table:
     return pa.Table.from_arrays([escape_formulas(c) for c in flat.columns], names=escape_names(flat.column_names))
 
 
+def _json_text(value: Any) -> str:
+    return f"{value:f}" if isinstance(value, Decimal) else _encode_json(_finite(value))
+
+
 def _finite(value: Any) -> Any:
     """Replace NaN and infinities, which JSON does not support, by None."""
+    if isinstance(value, list):
+        return [_finite(item) for item in value]
     return None if isinstance(value, float) and not math.isfinite(value) else value

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.arrow import LazyKernel, arrow_array, arrow_type, spans_to_binary
 from fluvial.columnar.records import I64, U8, Mask, Spans
+from fluvial.declare.durations import DAY_MS
 from fluvial.query.plan import QueryError
 
 # Bytes per cell.
@@ -88,6 +89,11 @@ def decoded(pages: Sequence[RawPage], columns: Sequence[tuple[str, str]]) -> lis
                 else _decode_by_driver(kind, cells, pages[0], i)
             )
     return arrays
+
+
+def time_bound(time_ms: int, cql_type: str) -> int:
+    """Return the least timestamp or date that is not before a time, as a number that the driver sends unchanged."""
+    return -(-time_ms // DAY_MS) + _DATE_OFFSET if cql_type == "date" else time_ms
 
 
 def load() -> None:

@@ -10,7 +10,7 @@ value (docs/reference/semantics.md, R45).
 
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta, tzinfo
 from itertools import islice
 from typing import Any, Literal
 from urllib.parse import unquote
@@ -19,7 +19,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from cassandra.metadata import protect_name
 
-from fluvial.columnar.arrow import key_value
+from fluvial.columnar.arrow import arrow_type, key_value
+from fluvial.columnar.view_layout import NULL_KEY, ROW, SHARD, ViewLayout
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import EARLIEST, iso
 
@@ -100,6 +101,8 @@ class QueryTable:
     type). ``aggregates`` are those of a pipeline's rows; without them, quantiles are returned as they are stored.
 
     Without a ``bucket``, it has the latest event of each key: ``time`` is a regular column, and ``then`` is always ascending.
+
+    The table of a view has a ``layout``, and ``columns`` are only those of the view. Without a ``bucket``, its ``time`` is empty.
     """
 
     keyspace: str
@@ -110,6 +113,31 @@ class QueryTable:
     columns: tuple[tuple[str, str], ...]
     then: tuple[str, ...] = ()
     aggregates: tuple[str, ...] = ()
+    layout: ViewLayout | None = None
+
+    @property
+    def bucket_column(self) -> str | None:
+        """The column that has its bucket."""
+        return self.layout.bucket_column if self.layout else self.bucket
+
+    @property
+    def cell_types(self) -> Mapping[str, str]:
+        """The CQL type of each stored column."""
+        return self.layout.cql_types if self.layout else dict(self.columns)
+
+    @property
+    def arrow_types(self) -> dict[str, pa.DataType]:
+        """The type of each column that a query can return."""
+        if self.layout is None:
+            return {name: arrow_type(kind) for name, kind in self.columns}
+        from fluvial.columnar.view_values import value_schema  # loads DuckDB
+
+        return {field.name: field.type for field in value_schema(self.layout)} | {ROW: pa.string()}
+
+    def localize(self, moment: datetime, zone: tzinfo) -> datetime:
+        """Return the bound of a range for an instant. Dates and times without a zone are stored as if they were UTC."""
+        is_local = self.layout is not None and dict(self.layout.columns).get(self.time) in ("DATE", "TIMESTAMP")
+        return moment.astimezone(zone).replace(tzinfo=UTC) if is_local else moment
 
     @property
     def cql_name(self) -> str:
@@ -119,12 +147,13 @@ class QueryTable:
     @property
     def window_ms(self) -> int | None:
         """The length of its windows, from its name (``…_minute``, ``…_hour``, ``…_day``); None for any other name."""
-        return None if self.bucket is None else _WINDOWS.get(self.name.rpartition("_")[2])
+        return None if self.bucket is None or self.layout else _WINDOWS.get(self.name.rpartition("_")[2])
 
     @property
     def partition_columns(self) -> tuple[str, ...]:
-        """All columns of the partition key."""
-        return (*(name for name, _ in self.key), *filter(None, [self.bucket]))
+        """All columns of the partition key, with the bucket last."""
+        shard = SHARD if self.layout and self.layout.shards else None
+        return (*(name for name, _ in self.key), *filter(None, [shard, self.bucket_column]))
 
     @property
     def clustering_columns(self) -> tuple[str, ...]:
@@ -134,7 +163,7 @@ class QueryTable:
     @property
     def final(self) -> bool:
         """Whether its rows have a ``final`` column."""
-        return any(name == "final" for name, _ in self.columns)
+        return self.layout is None and any(name == "final" for name, _ in self.columns)
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +182,7 @@ ALL_TIME = TimeRange(EARLIEST, datetime(9999, 12, 31, tzinfo=UTC))
 class Position:
     """A position between two rows of a query: the number of the key, and the clustering values of the last row.
 
-    ``row`` starts with the time. Reading continues with the rows after it.
+    ``row`` starts with the time or, in a view, with a number that orders its rows. Reading continues with the rows after it.
     """
 
     key: int
@@ -177,7 +206,9 @@ class Query:
 
     @property
     def is_open_ended(self) -> bool:
-        """Whether it asks for some newest rows of any age. The catalogue of series then says which buckets to read."""
+        """Whether it asks for rows of any age. The catalogue of series then says which buckets to read."""
+        if self.table.layout:
+            return self.range.begin == ALL_TIME.begin or self.range.end == ALL_TIME.end
         return self.range.begin == EARLIEST and self.order == "newest" and self.limit > 0
 
     @property
@@ -221,7 +252,8 @@ def plan(
     """Check a query against a table. Without ``columns``, the result has all of them. Duplicate keys are removed.
 
     With several keys, the result always starts with the columns of the key. A table of latest events needs no ``span``,
-    and neither does a query for the newest rows with a ``limit``.
+    and neither does a query for the newest rows with a ``limit``. A view never needs one; if it has no time, it needs no
+    key either, and all of its rows are read in no particular order. A null part of its key is written ``(null)``.
 
     Raises:
         QueryError: no key, too many keys, the wrong number of parts in one, an unknown column, a range that is empty, too long
@@ -231,16 +263,19 @@ def plan(
     names = [name for name, _ in table.key]
     if not names and all(tuple(key) in ((), ("",)) for key in keys):  # a total has one series, whose text is empty
         keys = [()]
-    if not keys:
+    is_whole_table = not table.time and not any(keys)
+    if not table.time and span not in (None, ALL_TIME):
+        raise QueryError(f"{table.name} has no time column", hint="leave the time range out, or filter it with SQL")
+    if not keys and not is_whole_table:
         raise QueryError(f"no key of {table.name} is given", hint=f"a key is {' and '.join(names)}")
     if len(keys) > MAX_KEYS:
         raise QueryError(f"{len(keys):,} keys in one query; the limit is {MAX_KEYS:,}", hint="use several queries")
-    values = tuple(dict.fromkeys(_key(table, key) for key in keys))
+    values = ((),) if is_whole_table else tuple(dict.fromkeys(parse_keys(table, keys)))
     known = [name for name, _ in table.columns]
-    unknown = [c for c in columns if c not in known]
+    unknown = [c for c in columns if c not in table.arrow_types]
     if unknown:
         raise QueryError(f"{table.name} has no column {', '.join(unknown)}", hint=f"its columns are {', '.join(known)}")
-    if span is None and table.bucket is not None and not (order == "newest" and limit):
+    if span is None and table.bucket is not None and table.layout is None and not (order == "newest" and limit):
         raise QueryError(
             f"a query of {table.name} needs a time range",
             hint='give its start and its end, or order="newest" and a limit',
@@ -308,15 +343,37 @@ def _whole_ms(moment: datetime) -> datetime:
     return moment.astimezone(UTC) + timedelta(microseconds=-moment.microsecond % 1000)
 
 
+def parse_keys(table: QueryTable, keys: Sequence[Sequence[str]]) -> list[tuple[Any, ...]]:
+    """Return keys in the types of their columns in Cassandra; null parts stay `NULL_KEY`.
+
+    Raises:
+        QueryError: a key has the wrong number of parts.
+        KeyTextError: a text does not fit its column's type.
+    """
+    parsed = [_key(table, key) for key in keys]
+    if table.layout is None:
+        return parsed
+    from fluvial.columnar.view_values import key_cells  # loads DuckDB
+
+    return [
+        tuple(NULL_KEY if part == NULL_KEY else cell for part, cell in zip(key, cells, strict=True))
+        for key, cells in zip(parsed, key_cells(table.layout, parsed), strict=True)
+    ]
+
+
 def _key(table: QueryTable, key: Sequence[str]) -> tuple[Any, ...]:
     names = [name for name, _ in table.key]
     if len(key) != len(names):
         arguments = " ".join([table.name, *(name.upper() for name in names)])
+        keyless = "time only" if table.time else "no key"
         raise QueryError(
-            f"{table.name} is read by {' and '.join(names) or 'time only'}, given {_plural(len(key), 'key')}",
-            hint=f"fluvial query {arguments} --from -1h",
+            f"{table.name} is read by {' and '.join(names) or keyless}, given {_plural(len(key), 'key')}",
+            hint=f"fluvial query {arguments}" + (" --from -1h" if table.time else ""),
         )
-    return tuple(key_value(text, kind, name) for text, (name, kind) in zip(key, table.key, strict=True))
+    return tuple(
+        text if table.layout and text == NULL_KEY else key_value(text, kind, name)
+        for text, (name, kind) in zip(key, table.key, strict=True)
+    )
 
 
 def _buckets(first: date, last: date, bucket: str) -> Iterator[date]:

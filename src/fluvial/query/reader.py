@@ -14,7 +14,8 @@ from cassandra import ConsistencyLevel
 from cassandra.metadata import protect_name
 
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
-from fluvial.columnar.arrow import arrow_array, arrow_type
+from fluvial.columnar.arrow import arrow_array
+from fluvial.columnar.records import I64
 from fluvial.parsing.timestamps import EARLIEST, ms_from_datetime
 from fluvial.query.cells import RawPage, decoded, execute_raw
 from fluvial.query.plan import (
@@ -61,6 +62,13 @@ class Page:
     last: Position
     runs: tuple[tuple[int, int], ...]
 
+    @classmethod
+    def of(cls, batch: pa.RecordBatch, key: I64, last_row: tuple[Any, ...]) -> "Page":
+        """Return the page of some rows; ``key`` has the number of each row's key."""
+        ends = np.append(np.flatnonzero(np.diff(key)) + 1, len(key))
+        runs = tuple(zip(key[ends - 1].tolist(), ends.tolist(), strict=True))
+        return cls(batch, Position(runs[-1][0], last_row), runs)
+
 
 @dataclass(frozen=True, slots=True)
 class _Part:
@@ -86,6 +94,11 @@ def read_pages(
     level = _level(consistency)
     left = query.limit or None
     try:
+        if query.table.layout:
+            from fluvial.query.views import ViewReader  # loads DuckDB
+
+            yield from ViewReader(session, query, level, ahead).read_pages(batch_rows)
+            return
         for parts in _gathered(_parts(session, query, level, ahead), min(batch_rows, left or batch_rows)):
             page = _page(query, parts, left)
             if page is None:
@@ -125,9 +138,13 @@ def read_latest(session: Any, query: Query, count: int) -> pa.Table:
         QueryError: Cassandra does not answer.
     """
     end = query.range.end
+    if not query.table.time:
+        raise QueryError(f"{query.table.name} has no time column, so no row is the latest", hint="use a limit instead")
     if query.table.bucket is None:
         return _newest_of_latest(session, replace(query, range=TimeRange(EARLIEST, end), limit=0, after=None), count)
     recent, begin = (end - min(timedelta(days=days), end - EARLIEST) for days in (RECENT_DAYS, LATEST_DAYS))
+    if query.table.layout:
+        recent = begin = EARLIEST  # its times need not be near the present
     found = []
     for key in query.keys:
         newest = replace(query, keys=(key,), range=TimeRange(recent, end), order="newest", limit=count, after=None)
@@ -166,11 +183,11 @@ def non_empty_tables(session: Any, tables: Sequence[QueryTable]) -> list[QueryTa
 
 def _has_rows(session: Any, table: QueryTable) -> bool:
     seen = []
-    if catalogues_of(session, table.keyspace):
+    if table.layout is None and catalogues_of(session, table.keyspace):
         some = islice(all_series(session, table.keyspace, table=table.name, page=SAMPLED_SERIES), SAMPLED_SERIES)
         seen = [(last, text) for text, _, last in some if last is not None]
     if not seen:
-        cql = f"SELECT {protect_name(table.time)} FROM {table.cql_name} LIMIT 1"  # noqa: S608 — identifiers quoted
+        cql = f"SELECT {protect_name(table.time or table.then[0])} FROM {table.cql_name} LIMIT 1"  # noqa: S608 — identifiers quoted
         try:
             return session.execute(cql).one() is not None
         except DRIVER_ERRORS as e:
@@ -182,8 +199,8 @@ def _has_rows(session: Any, table: QueryTable) -> bool:
 
 def schema_of(query: Query) -> pa.Schema:
     """Return the Arrow schema of a query's rows."""
-    kinds = dict(query.table.columns)
-    return pa.schema([(name, arrow_type(kinds[name])) for name in query.columns])
+    kinds = query.table.arrow_types
+    return pa.schema([(name, kinds[name]) for name in query.columns])
 
 
 def pages_ahead(
@@ -349,9 +366,7 @@ def _page(query: Query, parts: list[_Part], most: int | None) -> Page | None:
     last = tuple(columns[c][-1].as_py() for c in (t.time, *t.then))
     columns = limited(columns, t.aggregates)
     batch = pa.RecordBatch.from_arrays([columns[c] for c in query.columns], schema=schema_of(query))
-    ends = np.append(np.flatnonzero(np.diff(key)) + 1, len(key))
-    runs = tuple(zip(key[ends - 1].tolist(), ends.tolist(), strict=True))
-    return Page(batch, Position(runs[-1][0], last), runs)
+    return Page.of(batch, key, last)
 
 
 def _is_behind(query: Query, after: Position, columns: dict[str, pa.Array]) -> Any:

@@ -15,9 +15,14 @@ from cassandra import ReadFailure
 from cassandra.metadata import protect_name
 
 from fluvial.cassandra import DRIVER_ERRORS, prepare_cached
-from fluvial.columnar.arrow import UTC_MS
+from fluvial.columnar.arrow import UTC_MS, key_value
+from fluvial.columnar.view_layout import FIRST_MS, LAST_MS, PARTITION, ROW_ID, ViewLayout
+from fluvial.declare.durations import DAY_MS
 from fluvial.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 
+# The hours of a view's series cover only the times in this range (epoch ms). Rows with null and infinite times are outside of it,
+# in the first and the last possible bucket. A series that has only those has its first hour after its last.
+CATALOGUED_MS = range(FIRST_MS + DAY_MS, LAST_MS + 1 - DAY_MS)
 KNOWN_PARTITIONS = 1_000
 TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/late-events-and-dead-letters.md#tombstones"
 # The assumed interval between the rows of a table of raw rows: one second.
@@ -108,12 +113,23 @@ def no_answer(about: str, error: Exception) -> NoAnswerError:
 
 
 def _resolution(table: QueryTable, base: str) -> int | None:
-    if table.name == f"{base}_{RAW}":
+    if table.name == f"{base}_{RAW}" and table.layout is None:
         return RAW_MS
     return table.window_ms if table.name.rpartition("_")[0] == base else None
 
 
+def describe_view(keyspace: str, name: str, layout: ViewLayout) -> QueryTable:
+    """Return a table that has the rows of a view."""
+    key = tuple((column, layout.cql_types[column]) for column in layout.key)
+    columns = tuple((column, layout.cql_types[column]) for column, _ in layout.columns)
+    return QueryTable(
+        keyspace, name, key, layout.bucket, layout.time or "", columns, (PARTITION, ROW_ID), layout=layout
+    )
+
+
 def _described(keyspace: str, found: Any) -> QueryTable | None:
+    if layout := ViewLayout.from_comment(found.options.get("comment") or ""):
+        return describe_view(keyspace, found.name, layout)
     types = {c.name: c.cql_type for c in found.columns.values()}
     key = [c.name for c in found.partition_key]
     clustering = [c.name for c in found.clustering_key]
@@ -170,7 +186,8 @@ def series(
     """Return at most ``limit`` series of a table in the order of their text form (`plan.key_text`), with `SCHEMA`.
 
     ``prefix`` is the start of the text form; ``after`` is the text form of the last known series, for the next page.
-    ``first_seen`` and ``last_seen`` are the starts of the hours in which the series' first and last windows start.
+    ``first_seen`` and ``last_seen`` are the starts of the hours in which the series' first and last windows start. The series
+    of a view without a time have no hours, and come in Cassandra's order.
 
     Raises:
         QueryError: there is no catalogue, or Cassandra does not answer.
@@ -210,6 +227,9 @@ def all_series(
     except UnicodeEncodeError:
         raise QueryError(f"{low!r} is not a valid key", hint="write it in UTF-8") from None
     try:
+        if described and not described.time:
+            yield from ((text, None, None) for text in _scan_keys(session, described, after) if text.startswith(prefix))
+            return
         pending = []
         for catalogue in catalogues:
             statement = prepare_cached(
@@ -226,9 +246,30 @@ def all_series(
             if separators not in (None, text.count(",")):
                 continue  # of a key that the table had before its pipeline was changed
             _, first, last = zip(*found, strict=True)
-            yield text, min(filter(None, first), default=None), max(filter(None, last), default=None)
+            begin = min(filter(None, first), default=None)
+            end = max(filter(None, last), default=None)
+            yield (text, None, None) if begin and end and begin > end else (text, begin, end)
     except DRIVER_ERRORS as e:
         raise no_answer(CATALOGUE, e) from None
+
+
+def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[str]:
+    """Yield the keys of a view without a time. The catalogue lacks them: it would double their writes, and keep deleted ones."""
+    names = ", ".join(map(protect_name, table.partition_columns))
+    cql = f"SELECT DISTINCT {names} FROM {table.cql_name}"  # noqa: S608 (quoted)
+    if not table.key:
+        yield from ("" for _ in session.execute(f"{cql} LIMIT 1") if after is None)
+        return
+    start: list[Any] = []
+    if after is not None:
+        parts = parse_key(after)
+        if len(parts) != len(table.key):
+            raise QueryError(f"{after!r} is not a key of {table.name}", hint="continue after a listed key")
+        start = [key_value(text, kind, name) for text, (name, kind) in zip(parts, table.key, strict=True)]
+        cql += f" WHERE token({names}) > token({', '.join('?' * len(start))})"
+    bound = prepare_cached(session, cql).bind(start)
+    bound.fetch_size = _PAGE_ROWS
+    yield from map(key_text, session.execute(bound))
 
 
 def find_seen_hours(session: Any, table: QueryTable, key: Sequence[Any]) -> tuple[datetime, datetime] | None:

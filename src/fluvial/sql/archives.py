@@ -10,10 +10,11 @@ import pyarrow.compute as pc
 
 from fluvial.archive.storage import ArchiveError, ArchiveFile
 from fluvial.columnar.arrow import UTC_MS
+from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError
 from fluvial.plan.row_schemas import field_kind, field_type
-from fluvial.sql.conditions import Alternative
+from fluvial.sql.conditions import MAX_MS, MIN_MS, Alternative, Condition
 from fluvial.sql.demands import Demand
 from fluvial.sql.results import ResultTable
 from fluvial.sql.series import has_prefix
@@ -70,7 +71,8 @@ class ArchivedResults(Source):
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """List the files."""
         columns = demand.columns | {*self._identity, *_VERSION}
-        return _ArchiveScan(self._archive, self, Demand(columns, demand.condition), permissions.prefix)
+        schema = pa.schema([field for field in self.schema if field.name in columns])
+        return ArchiveScan(self._archive, self, schema, demand.condition, permissions.prefix, {})
 
 
 class ArchivedEvents(Source):
@@ -90,7 +92,8 @@ class ArchivedEvents(Source):
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """List the files."""
         columns = demand.columns | {*self.key, *filter(None, [self.time])}
-        return _ArchiveScan(self._archive, self, Demand(columns, demand.condition), permissions.prefix)
+        schema = pa.schema([field for field in self.schema if field.name in columns])
+        return ArchiveScan(self._archive, self, schema, demand.condition, permissions.prefix, {})
 
 
 def _event_type(avro: Any) -> pa.DataType | None:
@@ -105,15 +108,26 @@ def _event_type(avro: Any) -> pa.DataType | None:
     return pa.binary() if kind == "text" and base in ("bytes", "fixed") else _TYPES.get(kind)
 
 
-class _ArchiveScan(Scan):
-    def __init__(self, archive: ArchivedTopic, source: Source, demand: Demand, prefix: str) -> None:
+class ArchiveScan(Scan):
+    """Reads the columns of ``schema``. ``in_files`` has their names in the files, where these differ."""
+
+    def __init__(
+        self,
+        archive: ArchivedTopic,
+        source: Source,
+        schema: pa.Schema,
+        condition: Condition,
+        prefix: str,
+        in_files: Mapping[str, str],
+    ) -> None:
         from fluvial.archive.locations import storage_at
         from fluvial.archive.reader import archived_files
 
         self._archive = archive
         self._source = source
-        self._schema = pa.schema([field for field in source.schema if field.name in demand.columns])
-        self._condition = demand.condition
+        self._schema = schema
+        self._fields = {in_files.get(field.name, field.name): field for field in schema}
+        self._condition = condition
         self._prefix = prefix
         storage = storage_at(archive.location)
         self._files = [
@@ -126,6 +140,7 @@ class _ArchiveScan(Scan):
         self.most_rows = sum(file.next - file.first for _, file in self._files)
 
     def estimate_rows(self) -> float:
+        """Count the rows of the matching row groups in a sample of the files."""
         numbers = np.random.default_rng(0).permutation(len(self._files))[:SAMPLED_FILES]
         sample = [self._files[number] for number in numbers]
         rows = 0
@@ -135,11 +150,12 @@ class _ArchiveScan(Scan):
         return rows * len(self._files) / len(sample)
 
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        """Yield the rows, file after file."""
         from fluvial.archive.reader import damaged_file
 
         for partition, file in self._files:
             with self._open(partition, file) as parquet:
-                stored = [name for name in (*self._schema.names, _ERROR) if name in parquet.schema_arrow.names]
+                stored = [name for name in (*self._fields, _ERROR) if name in parquet.schema_arrow.names]
                 groups = self._row_groups(parquet)
                 try:
                     for batch in parquet.iter_batches(BATCH_ROWS, groups, stored) if groups else ():
@@ -168,25 +184,32 @@ class _ArchiveScan(Scan):
     def _may_match(self, group: Any, schema: pa.Schema) -> bool:
         bounds = {}
         for column in map(group.column, range(group.num_columns)):
-            name, statistics = column.path_in_schema, column.statistics
-            if statistics is None or not statistics.has_min_max:
+            field = self._fields.get(column.path_in_schema)
+            statistics = column.statistics
+            if field is None or statistics is None or not statistics.has_min_max:
                 continue
-            if name == self._source.time:
-                per_ms = 1_000 if schema.field(name).type.unit == "us" else 1
-                bounds[name] = statistics.min_raw // per_ms, statistics.max_raw // per_ms
-            elif name in self._source.key and schema.field(name).type == self._schema.field(name).type:
-                bounds[name] = statistics.min, statistics.max
+            kind = schema.field(column.path_in_schema).type
+            if field.name == self._source.time:
+                bounds[field.name] = [_as_ms(raw, kind) for raw in (statistics.min_raw, statistics.max_raw)]
+            elif field.name in self._source.key and kind == field.type:
+                bounds[field.name] = [statistics.min, statistics.max]
         return any(_overlaps(alternative, bounds, self._source.time) for alternative in self._condition)
 
     def _selected(self, batch: pa.RecordBatch, partition: int) -> pa.RecordBatch:
         """Return the rows in the table's types that the caller may read. Older files lack new columns."""
         columns = dict(zip(batch.schema.names, batch.columns, strict=True))
         columns.setdefault("partition", pa.repeat(partition, len(batch)))
-        arrays = [columns.get(field.name, pa.nulls(len(batch))).cast(field.type) for field in self._schema]
+        arrays = [columns.get(name, pa.nulls(len(batch))).cast(field.type) for name, field in self._fields.items()]
         rows = pa.RecordBatch.from_arrays(arrays, schema=self._schema)
         if self._prefix:
             rows = rows.filter(has_prefix(rows[self._source.key[0]], self._prefix))
         return rows
+
+
+def _as_ms(raw: int, kind: pa.DataType) -> int:
+    """Return a stored date or time as conditions have it."""
+    time_ms = raw * DAY_MS if kind == pa.date32() else raw // (1_000 if kind.unit == "us" else 1)
+    return min(max(time_ms, MIN_MS), MAX_MS - 1)
 
 
 def _overlaps(alternative: Alternative, bounds: Mapping[str, Sequence[Any]], time: str | None) -> bool:

@@ -80,8 +80,9 @@ ALWAYS: Condition = (Alternative(),)
 
 
 def time_between(begin: int = MIN_MS, end: int = MAX_MS) -> Condition:
-    """Return the condition ``begin`` ≤ time < ``end``."""
-    begin, end = max(begin, MIN_MS), min(end, MAX_MS)
+    """Return the condition ``begin`` ≤ time < ``end``. The first and the last millisecond stand for all times beyond them."""
+    begin = min(max(begin, MIN_MS), MAX_MS - 1)
+    end = max(min(end, MAX_MS), MIN_MS + 1)
     return (Alternative((), begin, end),) if begin < end else ()
 
 

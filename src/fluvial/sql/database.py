@@ -188,7 +188,11 @@ class Database:
         sources = self._sources(references, options)
         named = references.tables | {call.name for call in references.filled}
         tables = {name: source for name, source in sources.items() if name in named}
-        ddl = options.macros + "".join(_create_table(name, source.schema) for name, source in sources.items())
+        ddl = options.macros + "".join(_create_table(name, source) for name, source in sources.items())
+        if references.uses_windows:
+            from fluvial.plan.views.database import WINDOW_MACROS  # loads DuckDB
+
+            ddl += WINDOW_MACROS
 
         def plan_in(zone: str) -> dict[str, Demand]:
             macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
@@ -265,13 +269,15 @@ class _Reader:
 
     def run(self, sandbox: Sandbox, statement: str) -> Any:
         """Return a generator of the parts of the result."""
-        names = {f"{name} rows" if self._sources[name].view else name: name for name in self._scans}
+        selects = {name: _select_rows(self._sources[name], f"{name} rows") for name in self._scans}
+        names = {f"{name} rows" if select else name: name for name, select in selects.items()}
         views = "".join(
-            f"CREATE TEMPORARY VIEW {_quote(name)} AS {view.format(rows=_quote(registered))};"
-            for registered, name in names.items()
-            if (view := self._sources[name].view)
+            f"CREATE TEMPORARY VIEW {_quote(name)} AS {select};" for name, select in selects.items() if select
         )
-        schemas = {registered: self._sources[name].schema for registered, name in names.items()}
+        schemas = {
+            registered: pa.schema([*self._sources[name].schema, *self._sources[name].internal])
+            for registered, name in names.items()
+        }
         types = self._options.types
         return sandbox.run(statement, schemas, views, types, lambda name: self._read(names[name]), self._deadline)
 
@@ -294,6 +300,8 @@ class _Reader:
             if rows > self._max_read and name in self._open_ended:
                 raise self._refusal(f"has read {rows:,} rows without reaching its LIMIT", name, scan.estimate_rows())
             rows += batch.num_rows
+            if rows > self._max_read and not scan.is_estimated and name not in self._open_ended:
+                raise self._refusal(f"has read {rows:,} rows of {table}", name, scan.estimate_rows())
             yield batch
         if has_reported:
             self._options.report(ProgressStep(table, f"ready: {rows:,} rows read"))
@@ -345,8 +353,18 @@ def _distinct_names(names: list[str]) -> list[str]:
     return list(distinct)
 
 
-def _create_table(name: str, schema: pa.Schema) -> str:
-    return f"CREATE TABLE {_quote(name)} ({', '.join(f'{_quote(f.name)} {sql_type(f.type)}' for f in schema)});"
+def _create_table(name: str, source: Source) -> str:
+    columns = (f"{_quote(f.name)} {source.sql_types.get(f.name) or sql_type(f.type)}" for f in source.schema)
+    return f"CREATE TABLE {_quote(name)} ({', '.join(columns)});"
+
+
+def _select_rows(source: Source, registered: str) -> str | None:
+    """Return the query that makes a table of the rows that are read for it; None if they need none."""
+    select = source.view and source.view.format(rows=_quote(registered))
+    if not source.sql_types:
+        return select
+    casts = ", ".join(f"{_quote(name)}::{kind} AS {_quote(name)}" for name, kind in source.sql_types.items())
+    return f"FROM {f'({select})' if select else _quote(registered)} SELECT * REPLACE ({casts})"
 
 
 def _quote(name: str) -> str:

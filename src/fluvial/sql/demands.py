@@ -6,7 +6,9 @@ result. So the result is the same if a table has only the rows that pass the con
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from datetime import date
+from typing import Any, Protocol
+from uuid import UUID
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.sql.conditions import ALWAYS, MAX_MS, Alternative, Condition, KeyTest, all_of, any_of, time_between, widen
@@ -25,7 +27,10 @@ _OPERATORS = {
 }
 _MIRRORED = {"=": "=", "<": ">", "<=": ">=", ">": "<", ">=": "<="}
 _TEXT_FUNCTIONS = {"prefix": "prefix", "starts_with": "prefix", "suffix": "suffix", "contains": "contains"}
-_KEY_TYPES = frozenset({"VARCHAR", "INTEGER", "BIGINT", "BOOLEAN"})
+_KEY_TYPES = frozenset(
+    {"VARCHAR", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "UTINYINT", "USMALLINT", "UINTEGER", "BOOLEAN"}
+)
+_EPOCH = date(1970, 1, 1)
 _INSTANT = "TIMESTAMP WITH TIME ZONE"
 # Microseconds per unit of a constant's value.
 _TIME_UNITS = {_INSTANT: 1, "TIMESTAMP": 1, "DATE": DAY_MS * 1_000}
@@ -173,7 +178,7 @@ class _Translator:
         function = node["qname"]["path"][-1] if node["type"] == "BOUND_FUNCTION" else ""
         if node["type"] == "BOUND_REF":
             return 0 if self.columns[node["index"]] == self.table.time else None
-        is_local = node["type"] == "OPERATOR_CAST" and node["return_type"]["id"] in ("DATE", "TIMESTAMP")
+        is_local = node["type"] == "OPERATOR_CAST" and node["return_type"]["id"] in _TIME_UNITS
         if is_local or (function == "least" and len(children) == 1):
             return self._count_truncated_days(children[0])
         if function != "date_trunc" or children[0]["type"] != "VALUE_CONSTANT":
@@ -188,16 +193,22 @@ class _Translator:
             return ALWAYS
         if column == self.table.time:
             return any_of(_compare_time(operator, constant, 0) for constant in constants)
-        kinds = [constant["type"] for constant in constants]
-        if column not in self.table.key or not all(map(_is_key_type, kinds)):
+        values = [_key_value(constant["type"], constant["value"]) for constant in constants]
+        if column not in self.table.key or None in values:
             return ALWAYS
-        values = [constant["value"] for constant in constants]
         test = KeyTest(column, "in", frozenset(values)) if operator == "=" else KeyTest(column, operator, values[0])
         return (Alternative((test,)),)
 
 
-def _is_key_type(kind: Node) -> bool:
-    return kind["id"] in _KEY_TYPES and not (kind.get("type_info") or {}).get("collation")
+def _key_value(kind: Node, value: Any) -> Any:
+    """Return a constant as keys have it; None if they cannot be compared with it."""
+    if kind["id"] == "UUID":
+        # DuckDB flips the first bit, so that the order of the numbers is that of the texts.
+        return str(UUID(int=(value["upper"] + (1 << 63)) << 64 | value["lower"]))
+    if kind["id"] == "DATE":
+        ordinal = _EPOCH.toordinal() + value
+        return date.fromordinal(ordinal) if 1 <= ordinal <= date.max.toordinal() else None
+    return value if kind["id"] in _KEY_TYPES and not (kind.get("type_info") or {}).get("collation") else None
 
 
 def _compare_time(operator: str, constant: Node, slack_ms: int) -> Condition:

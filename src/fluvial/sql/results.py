@@ -8,7 +8,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.alerts.stored import TABLE as ALERTS
-from fluvial.columnar.arrow import arrow_type
 from fluvial.columnar.records import I64
 from fluvial.declare.tables import MAX_PARTITION_ROWS
 from fluvial.declare.windows import Window
@@ -17,7 +16,7 @@ from fluvial.query.plan import limited, limits
 from fluvial.query.tables import SHARDS
 from fluvial.sql.conditions import listed_keys
 from fluvial.sql.demands import Demand
-from fluvial.sql.series import Series, catalogued_series, listed_series, series_filter
+from fluvial.sql.series import Series, catalogued_series, listed_series, series_filter, spread_series
 from fluvial.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.sql.store import Partitions, Reading, Store
 
@@ -32,7 +31,8 @@ ROWS_PER_EMPTY_PARTITION = 10
 
 def table_schema(table: QueryTable) -> pa.Schema:
     """Return the columns of a table without its bucket."""
-    return pa.schema([(name, arrow_type(kind)) for name, kind in table.columns if name != table.bucket])
+    types = table.arrow_types
+    return pa.schema([(name, types[name]) for name, _ in table.columns if name != table.bucket_column])
 
 
 class ResultTable(Source):
@@ -44,12 +44,12 @@ class ResultTable(Source):
         self.window = window
         self.schema = table_schema(table)
         self.key = tuple(name for name, _ in table.key)
-        self.time = table.time
+        self.time = table.time or None
         self.zone = window.time_zone if window else None
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Find the partitions to read."""
-        return _ResultScan(self, demand, permissions, advance)
+        return ResultScan(self, demand, permissions, advance)
 
 
 class _Reads:
@@ -59,6 +59,7 @@ class _Reads:
         self._table = table
         self._unit = "datetime64[M]" if table.bucket == "month" else "datetime64[D]"
         if table.bucket is not None:
+            series = spread_series(table.layout, series) if table.layout else series
             series = series.filter(np.maximum(series.begin, series.first) < np.minimum(series.end, series.after))
         self.series = series
         # The catalogue only chooses buckets. A bucket is read for the whole range, in case its entry is being written.
@@ -108,7 +109,9 @@ class _Reads:
         return None if self._table.bucket is None else start
 
 
-class _ResultScan(Scan):
+class ResultScan(Scan):
+    """Reads the cells of the partitions that can have demanded rows."""
+
     def __init__(self, source: ResultTable, demand: Demand, permissions: Permissions, advance: Advance) -> None:
         self._source = source
         self._table = table = source.table
@@ -123,7 +126,13 @@ class _ResultScan(Scan):
         self._known, self._scale = self._first_reads()
         self.most_rows = self._scale * self._most_rows(self._known)
 
+    @property
+    def most_buckets(self) -> int:
+        """The greatest known number of buckets that are read for one series."""
+        return int(self._known.counts.max(initial=0))
+
     def estimate_rows(self) -> float:
+        """Count the rows of a sample of the partitions."""
         if not self._known.total:
             return 0
         sample = self._known.sample()
@@ -131,11 +140,12 @@ class _ResultScan(Scan):
         return min(self.most_rows, self._scale * self._known.total * max(per_partition, ROWS_PER_EMPTY_PARTITION))
 
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        """Yield the rows."""
         table, reads = self._table, self._all_reads
         needed = self._demand.columns | limits(table.aggregates, self._demand.columns)
         needed |= {"pipeline", "key"} if self._filters_alerts else set()
         # In the table's order, so that there are fewer statements to prepare.
-        columns = [name for name in self._source.schema.names if name in needed]
+        columns = [name for name in table.cell_types if name in needed]
         reading = Reading(table, columns, lambda done: advance(done / reads.total), self._demand.stops_early)
         for batch in self._source.store.read(reading, reads.grouped()):
             if self._filters_alerts:

@@ -11,7 +11,8 @@ import pyarrow.compute as pc
 
 from fluvial.columnar.arrow import arrow_type
 from fluvial.columnar.records import I64, Mask
-from fluvial.declare.durations import HOUR_MS
+from fluvial.columnar.view_layout import LAST_MS, SHARD, ViewLayout
+from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.query import QueryError, QueryTable, key_text, parse_key
 from fluvial.sql.conditions import MAX_MS, MIN_MS, Condition, listed_keys, time_ranges
@@ -100,6 +101,25 @@ def catalogued_series(table: QueryTable, entries: pa.Table, condition: Condition
     return _select(keys, least, greatest, condition, prefix)
 
 
+def spread_series(layout: ViewLayout, series: Series) -> Series:
+    """Return the series of a view once for each shard, and for each range of buckets that can have their rows.
+
+    The first and the last possible bucket are ranges of their own: they have null and infinite times, which the hours in the
+    catalogue do not cover.
+    """
+    bucket_ms = (31 if layout.bucket == "month" else 1) * DAY_MS
+    edges = np.array([MIN_MS, MIN_MS + bucket_ms, LAST_MS + 1 - bucket_ms, LAST_MS + 1])
+    number, part, shard = np.indices((len(series), 3, layout.shards or 1)).reshape(3, -1)
+    is_middle = part == 1
+    return Series(
+        pa.table({SHARD: shard} if layout.shards else {name: series.keys[name].take(number) for name in layout.key}),
+        np.where(is_middle, np.maximum(series.first[number], edges[1]), edges[part]),
+        np.where(is_middle, np.minimum(series.after[number], edges[2]), edges[part + 1]),
+        series.begin[number],
+        np.where(series.end == MAX_MS, LAST_MS + 1, series.end)[number],
+    )
+
+
 def has_prefix(ids: Any, prefix: str) -> Any:
     """Return which values of the first column of a key a caller with this prefix may read."""
     return pc.starts_with(ids.cast(pa.string()), prefix)
@@ -135,8 +155,10 @@ class SeriesList(Source):
 
     schema = SERIES_SCHEMA.insert(0, pa.field("table_name", pa.string()))
     key = ("table_name",)
-    # The two catalogues can have the same series.
-    view = "SELECT table_name, key, min(first_seen) AS first_seen, max(last_seen) AS last_seen FROM {rows} GROUP BY ALL"
+    # The two catalogues can have the same series. One with only null times has its first hour after its last.
+    view = """SELECT table_name, key,
+        min(first_seen) FILTER (has_hours) AS first_seen, max(last_seen) FILTER (has_hours) AS last_seen
+        FROM (SELECT *, (first_seen > last_seen) IS NOT TRUE AS has_hours FROM {rows}) GROUP BY ALL"""
 
     def __init__(self, store: Store, tables: Sequence[QueryTable]) -> None:
         self._store = store

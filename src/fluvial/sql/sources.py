@@ -1,8 +1,9 @@
 """The interface of the tables that statements can read, and those that are read as a whole."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from types import MappingProxyType
 
 import pyarrow as pa
 
@@ -34,9 +35,11 @@ class Scan(ABC):
 
     Attributes:
         most_rows: a number of rows that is known without reading any, and is not exceeded.
+        is_estimated: whether its size is known beforehand. Otherwise its rows count against the limit as they are read.
     """
 
     most_rows: float = 0
+    is_estimated = True
 
     def estimate_rows(self) -> float:
         """Return about how many rows are read. It may read a sample."""
@@ -55,6 +58,8 @@ class Source(ABC):
         key, time: the columns on which conditions reduce what is read.
         zone: the time zone of its windows, if they are those of a calendar.
         view: if the rows that are read are not yet those of the table, a SELECT of these, from ``{rows}``.
+        sql_types: the types of columns that are declared in SQL. Arrow does not have all of them.
+        internal: further columns of the rows that are read, which only ``view`` sees.
     """
 
     schema: pa.Schema
@@ -62,6 +67,8 @@ class Source(ABC):
     time: str | None = None
     zone: str | None = None
     view: str | None = None
+    sql_types: Mapping[str, str] = MappingProxyType({})
+    internal: tuple[pa.Field, ...] = ()
 
     @abstractmethod
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:

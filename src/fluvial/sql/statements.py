@@ -12,6 +12,7 @@ from fluvial.sql.errors import NotUnderstoodError, StatementError
 
 MAX_LENGTH = 200_000
 FILL_GAPS = "fill_gaps"
+WINDOW_FUNCTIONS = frozenset({"hop", "session"})
 TABLE_FUNCTIONS = frozenset({"range", "generate_series", "unnest", "json_each", "json_tree", "pg_timezone_names"})
 _REFUSED_FUNCTIONS = frozenset(
     {"current_setting", "getvariable", "write_log", "sleep_ms", "pg_sleep", "json_serialize_plan", "get_block_size"}
@@ -45,12 +46,14 @@ class References:
         own_tables: those that it defines by WITH.
         filled: its calls of ``fill_gaps``.
         lists_tables: whether it uses SHOW TABLES or ``information_schema``.
+        uses_windows: whether it calls one of `WINDOW_FUNCTIONS`.
     """
 
     tables: frozenset[str]
     own_tables: frozenset[str]
     filled: frozenset[FilledTable]
     lists_tables: bool
+    uses_windows: bool = False
 
 
 def check_text(statement: str) -> None:
@@ -78,6 +81,7 @@ def find_references(statement: str, parsed: Node) -> References:
     if len(parsed["statements"]) != 1:
         raise StatementError(f"{len(parsed['statements'])} statements were given", hint="send one SELECT at a time")
     tables, own_tables, filled, lists_tables = set(), set(), set(), False
+    windowed = set()
     for node in walk(parsed["statements"]):
         kind = node.get("type")
         if "cte_map" in node:
@@ -100,11 +104,15 @@ def find_references(statement: str, parsed: Node) -> References:
             name = node["function"].get("function_name", "").lower()
             if name == FILL_GAPS:
                 filled.add(_filled_table(node["function"]["arguments"]))
+            elif name in WINDOW_FUNCTIONS:
+                windowed.add(_windowed_table(name, node["function"]["arguments"]))
             elif name not in TABLE_FUNCTIONS:
                 raise refused_function(name)
         elif kind == "FUNCTION" and node["function_name"].lower() in _REFUSED_FUNCTIONS:
             raise refused_function(node["function_name"])
-    return References(frozenset(tables), frozenset(own_tables), frozenset(filled), lists_tables)
+    return References(
+        frozenset(tables | windowed), frozenset(own_tables), frozenset(filled), lists_tables, bool(windowed)
+    )
 
 
 def walk(tree: Any) -> Iterator[Node]:
@@ -135,7 +143,7 @@ def refused_function(name: str) -> StatementError:
     """Return the error of a function that reaches beyond the tables."""
     return StatementError(
         f"the function {name[:100]} is not allowed: statements have no access to files, network, extensions or settings",
-        hint=f"read tables, or use {', '.join(sorted({*TABLE_FUNCTIONS, FILL_GAPS}))}",
+        hint=f"read tables, or use {', '.join(sorted({*TABLE_FUNCTIONS, *WINDOW_FUNCTIONS, FILL_GAPS}))}",
     )
 
 
@@ -143,6 +151,15 @@ def _not_reading() -> StatementError:
     return StatementError(
         "statements can only read", hint="send one SELECT, SHOW TABLES or DESCRIBE; a PIVOT needs its values in IN (…)"
     )
+
+
+def _windowed_table(function: str, arguments: list[Node]) -> str:
+    """Return the table that a call reads. It must be a plain name, because DuckDB parses it again."""
+    table = next((one["expression"] for one in arguments if one.get("name", "").lower() in ("", "events")), {})
+    name = ".".join(table.get("column_names", ())) or str(table.get("literal", {}).get("text", ""))
+    if not name.isidentifier():
+        raise StatementError(f"the first argument of {function} must name a table", hint="name a subquery with WITH")
+    return name.lower()
 
 
 def _filled_table(arguments: list[Node]) -> FilledTable:

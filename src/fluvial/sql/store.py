@@ -15,7 +15,7 @@ from cassandra.metadata import protect_name
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
 from fluvial.columnar.arrow import UTC_MS, arrow_array
 from fluvial.query import Page, Query, QueryError, QueryTable, describe_tables, key_text, read_pages
-from fluvial.query.cells import RawPage, decoded, execute_raw
+from fluvial.query.cells import RawPage, decoded, execute_raw, time_bound
 from fluvial.query.reader import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS, PAGE_ROWS, pages_ahead
 from fluvial.query.tables import CATALOGUE, SHARDS, all_series, catalogues_of, no_answer
 
@@ -78,6 +78,9 @@ class Store(Protocol):
     def pages(self, query: Query) -> Iterator[Page]:
         """Yield the rows of a query in order."""
 
+    def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
+        """Yield some cells of all rows of a view, and the share of the table that has been read with them."""
+
 
 class CassandraStore:
     """Implements `Store`."""
@@ -94,8 +97,21 @@ class CassandraStore:
         """Yield the rows of a query in order."""
         return read_pages(self._session, query)
 
+    def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
+        """Yield some cells of all rows of a view, in the order of their tokens."""
+        from fluvial.query.views import FIRST_TOKEN, RANK, scan_cells  # loads DuckDB
+
+        with _answered(table.name):
+            for cells in scan_cells(self._session, table, columns):
+                yield cells, (cells[RANK][-1].as_py() - FIRST_TOKEN) / 2**64
+
     def series(self, table: QueryTable, selection: SeriesFilter) -> Iterator[pa.Table]:
         """Yield series from the catalogue, shard by shard; from the table itself if the catalogue has none of it."""
+        if not table.time:
+            scanned = all_series(self._session, self._keyspace, table=table.name)
+            while entries := [{"key": text} for text, _, _ in islice(scanned, PAGE_ROWS)]:
+                yield pa.Table.from_pylist(entries, SERIES_SCHEMA)
+            return
         with _answered(CATALOGUE):
             shards = self._catalogue_shards(table, selection)
             leading = []
@@ -114,7 +130,7 @@ class CassandraStore:
         """Return the number of rows in the partitions of the first keys."""
         with _answered(table.name):
             statement = prepare_cached(self._session, _select(table, "count(*)", None))
-            futures = [self._session.execute_async(statement.bind(_values(p, p.keys[:1]))) for p in partitions]
+            futures = [self._session.execute_async(statement.bind(_values(table, p, p.keys[:1]))) for p in partitions]
             return sum(future.result().one()[0] for future in futures)
 
     def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
@@ -134,9 +150,9 @@ class CassandraStore:
 
         def send(request: tuple[Any, ...]) -> Any:
             group, keys = request
-            varying = table.key[group.varying][0] if len(keys) > 1 else None
+            varying = table.partition_columns[group.varying] if len(keys) > 1 else None
             names = ", ".join(map(protect_name, [*regular, *filter(None, [varying])]))
-            bound = prepare_cached(self._session, _select(table, names, varying)).bind(_values(group, keys))
+            bound = prepare_cached(self._session, _select(table, names, varying)).bind(_values(table, group, keys))
             bound.fetch_size = PAGE_ROWS
             return execute_raw(self._session, bound)
 
@@ -226,11 +242,13 @@ def _select(table: QueryTable, columns: str, varying: str | None) -> str:
     return f"SELECT {columns} FROM {table.cql_name} WHERE {' AND '.join(conditions)}"  # noqa: S608 (quoted)
 
 
-def _values(group: Partitions, keys: Sequence[tuple[Any, ...]]) -> list[Any]:
+def _values(table: QueryTable, group: Partitions, keys: Sequence[tuple[Any, ...]]) -> list[Any]:
     values = list(keys[0])
     if len(keys) > 1:
         values[group.varying] = [key[group.varying] for key in keys]
-    return values if group.bucket is None else [*values, group.bucket, group.begin, group.end]
+    if group.bucket is None:
+        return values
+    return [*values, group.bucket, *(time_bound(ms, table.cell_types[table.time]) for ms in (group.begin, group.end))]
 
 
 def _decode(
@@ -238,8 +256,8 @@ def _decode(
 ) -> pa.RecordBatch:
     """Return the rows of some pages, each with a key. The parts of keys that a page lacks are the same in all its rows."""
     table = reading.table
-    kinds = dict(table.columns)
-    names = [*regular, *([] if varying is None else [table.key[varying][0]])]
+    kinds = table.cell_types
+    names = [*regular, *([] if varying is None else [table.partition_columns[varying]])]
     arrays = decoded([page for _, page in pages], [(name, kinds[name]) for name in names])
     columns = dict(zip(names, arrays, strict=True))
     page_of_row = pa.array(np.repeat(np.arange(len(pages)), [page.rows for _, page in pages]))

@@ -7,6 +7,7 @@ from functools import cache, partial
 
 from fluvial.declare.lookups import Lookup
 from fluvial.plan.graph import Catalog
+from fluvial.query import QueryTable
 from fluvial.settings import Settings
 from fluvial.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
 from fluvial.sql.results import ResultTable
@@ -39,6 +40,11 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
     pipelines = {pipeline.table.name: pipeline for pipeline in catalog.pipelines}
     tables = {SERIES: SqlTable(partial(SeriesList, store, stored), None)}
     for table in stored:
+        if table.layout:
+            of_view = _view_tables(store, table, settings, catalog)
+            # As with pipelines, a table hides the archive of another that has its name.
+            tables = of_view | tables | {table.name.lower(): of_view[table.name.lower()]}
+            continue
         pipeline = pipelines.get(table.name)
         result = cache(partial(ResultTable, store, table, pipeline.window if pipeline else None))
         tables[table.name.lower()] = SqlTable(result, table.name)
@@ -53,6 +59,18 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
             name = "events_" + re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
             events = partial(ArchivedEvents, location, full_name, topic, catalog.schema_of(full_name))
             tables.setdefault(name, SqlTable(events, name, cache(partial(may_be_archived, location, full_name))))
+    return tables
+
+
+def _view_tables(store: Store, table: QueryTable, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
+    from fluvial.sql.views import ArchivedView, ViewTable  # loads DuckDB
+
+    tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table), table.name)}
+    topic = next((view.result_topic for view in catalog.views if view.name == table.name), None)
+    if (location := settings.cassandra.results_archive) and topic:
+        archived = partial(ArchivedView, location, topic, store, table)
+        is_listed = cache(partial(may_be_archived, location, topic))
+        tables[f"archived_{table.name.lower()}"] = SqlTable(archived, table.name, is_listed)
     return tables
 
 

@@ -51,7 +51,9 @@ def system_tables(schemas: Mapping[str, pa.Schema]) -> dict[str, pa.Table]:
 
 def create_table(name: str, schema: pa.Schema) -> str:
     """Return a table as DDL, in the layout that SQLAlchemy parses."""
-    columns = ",\n".join(f"  `{field.name}` {mysql_type(field.type).name} DEFAULT NULL" for field in schema)
+    columns = ",\n".join(
+        f"  `{field.name.replace('`', '``')}` {mysql_type(field.type).name} DEFAULT NULL" for field in schema
+    )
     return f"CREATE TABLE `{name}` (\n{columns}\n) DEFAULT CHARSET={_CHARACTER_SET}"
 
 

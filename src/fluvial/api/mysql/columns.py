@@ -10,6 +10,7 @@ from mysql_mimic.packets import make_column_definition_41
 from mysql_mimic.types import ColumnType, str_len
 
 from fluvial.api.formats import json_cells
+from fluvial.output.tabular import is_number
 
 _NULL = b"\xfb"
 _ANY_DECIMALS = 31
@@ -37,12 +38,17 @@ def mysql_type(kind: pa.DataType) -> MysqlType:
     """Return the type of a column. Lists are JSON, as text."""
     types = (
         (pa.types.is_boolean, MysqlType("tinyint(1)", ColumnType.TINY, 1)),
-        (pa.types.is_integer, MysqlType("bigint", ColumnType.LONGLONG, 20)),
-        (pa.types.is_floating, MysqlType("double", ColumnType.DOUBLE, 22, _ANY_DECIMALS)),
+        (_is_integer, MysqlType("bigint", ColumnType.LONGLONG, 20)),
+        (is_number, MysqlType("double", ColumnType.DOUBLE, 22, _ANY_DECIMALS)),
         (pa.types.is_timestamp, MysqlType("datetime(6)", ColumnType.DATETIME, 26, 6)),
         (pa.types.is_date, MysqlType("date", ColumnType.DATE, 10)),
     )
     return next((mysql for matches, mysql in types if matches(kind)), _TEXT)
+
+
+def _is_integer(kind: pa.DataType) -> bool:
+    """A view's sums of integers are decimals in Arrow, but results have them as integers."""
+    return bool(pa.types.is_integer(kind) or kind == pa.decimal128(38, 0))
 
 
 def column_packet(field: pa.Field) -> bytes:

@@ -33,7 +33,7 @@ function queryLine({ table, key: keys, from, to }) {
   const first = keys.slice(0, 1).flatMap(splitKey);
   const isPlain = !first.some((part) => part.startsWith("-"));
   const options = keys.slice(isPlain ? 1 : 0).map((key) => `--key=${key}`);
-  return ["fluvial", "query", table, ...(isPlain ? first : []), ...options, "--from", from, "--to", to].map(quoted).join(" ");
+  return ["fluvial", "query", table, ...(isPlain ? first : []), ...options, ...(from ? ["--from", from, "--to", to] : [])].map(quoted).join(" ");
 }
 
 function copy(name, line) {

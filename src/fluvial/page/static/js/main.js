@@ -11,13 +11,14 @@ import { startTheme } from "./theme.js";
 import { clockTime } from "./time.js";
 import * as alerts from "./views/alerts.js";
 import * as fleet from "./views/fleet.js";
+import * as views from "./views/materialized.js";
 import * as pipeline from "./views/pipeline.js";
 import * as sql from "./views/sql.js";
 import * as tables from "./views/tables.js";
 import { followZone, startZoneChoice } from "./zone-choice.js";
 
 /** A view has `title`, `isOffered(declaration)`, and `mount(root)`, which returns `{update(params), unmount()}`. */
-const VIEWS = { tables, fleet, sql, pipeline, alerts };
+const VIEWS = { tables, views, fleet, sql, pipeline, alerts };
 const root = document.getElementById("view");
 let current = null;
 

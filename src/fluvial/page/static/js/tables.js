@@ -23,10 +23,11 @@ export const declaration = once(() => getJson("/v1/declaration"));
 
 /**
  * Map from name to table, the declared ones first. A table has the members of /v1/declaration, `key` (names), `time`, `types`
- * (by column), and `isDeclared`. Its `columns` also have `type` and `isNumber`.
+ * (by column), `isDeclared` and `isView`. Its `columns` also have `type` and `isNumber`.
  */
 export const tables = once(async () => {
-  const [{ tables: declared }, { tables: stored }] = await Promise.all([declaration(), getJson("/v1/tables")]);
+  const [{ tables: pipelines, views }, { tables: stored }] = await Promise.all([declaration(), getJson("/v1/tables")]);
+  const declared = [...views, ...pipelines];
   const position = (table) => (declared.findIndex(({ name }) => name === table.name) + 1 || Infinity);
   const sorted = stored.toSorted((a, b) => position(a) - position(b) || 0);
   return new Map(sorted.map((table) => [table.name, combine(table, declared.find(({ name }) => name === table.name))]));
@@ -41,10 +42,10 @@ export async function tableNamed(name) {
 function combine(stored, declared) {
   const types = new Map(stored.columns.map(({ name, type }) => [name, type]));
   const key = stored.key.map(({ name }) => name);
-  const described = declared ?? guessDeclaration(stored, types, key);
+  const described = declared?.window ? declared : { ...guessDeclaration(stored, types, key), ...declared };
   // Before `fluvial apply`, a declared column may not exist yet.
   const columns = described.columns.filter(({ name }) => types.has(name)).map((column) => ({ ...column, type: types.get(column.name), isNumber: NUMBERS.has(types.get(column.name)) }));
-  return { ...described, name: stored.name, key, time: stored.time, types, columns, isDeclared: Boolean(declared) };
+  return { ...described, name: stored.name, key, time: stored.time, types, columns, isDeclared: Boolean(declared), isView: Boolean(declared?.sql_types) || !stored.time };
 }
 
 /** A table whose pipeline does not run is not listed, but links to it work. */
@@ -58,6 +59,6 @@ export const hasHistory = (table) => table.window !== "latest";
 
 /** Tables for the overview of a fleet: those of latest events, and the finest windows of devices that have no such table. */
 export const fleetTables = (declared) => [
-  ...declared.filter((table) => !hasHistory(table)),
+  ...declared.filter((table) => !hasHistory(table) && !table.isView),
   ...declared.filter((table) => table.has_devices && table.window === "tiling" && !table.latest && !table.parts.length && (table.rollups[0] ?? table.name) === table.name),
 ];

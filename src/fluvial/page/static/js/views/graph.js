@@ -11,6 +11,8 @@ const [WIDTH, HEIGHT, COLUMN_GAP, ROW_GAP] = [224, 92, 44, 12];
 const KINDS = { external: "external", topic: "topic", lookup: "lookup", join: "join", pipeline: "table", rule: "alert rule" };
 const LATE_SECONDS = 60;
 
+const hasTable = ({ kind }) => kind === "pipeline" || kind === "view";
+
 /** `view` is the response of /v1/pipeline; `rates` has the recent rates of each topic. */
 export function graphOf(nodes, view, rates) {
   const places = layOut(nodes);
@@ -39,10 +41,10 @@ function edgeOf(start, end, { is_repartitioned: isRepartitioned }) {
 
 function cardOf(node, inputs, view, rates) {
   const topic = view.topics.find(({ name }) => name === node.topic);
-  const address = { pipeline: link("tables", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind];
+  const address = { pipeline: link("tables", { table: node.name }), view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind];
   const history = rates.get(node.topic) ?? [];
   const trace = history.length > 2 && history.some(Boolean) ? sparkline([...history.entries()], { from: 0, to: history.length - 1, step: 1, base: 0, width: 46, height: 14 }) : null;
-  const size = node.kind === "pipeline" ? view.tables.find(({ name }) => name === node.name)?.mebibytes : null;
+  const size = hasTable(node) ? view.tables.find(({ name }) => name === node.name)?.mebibytes : null;
   const figures = topic ? [`${short(topic.records)} records`, topic.per_second ? rate(topic.per_second) : null, size ? `${integer(size)} MiB` : null] : [];
   const notes = notesOf(node, topic, view);
   return h(
@@ -58,9 +60,9 @@ function cardOf(node, inputs, view, rates) {
 
 /** What is not done or not well at a node, as [kind, text], the most important first. */
 function notesOf(node, topic, view) {
-  const lines = view.ledger.filter((line) => node.reads.includes(line.topic) && (node.kind === "join" || (node.kind === "pipeline" && line.pipeline === node.name)));
+  const lines = view.ledger.filter((line) => node.reads.includes(line.topic) && (node.kind === "join" || (hasTable(node) && line.pipeline === node.name)));
   const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
-  const groups = view.groups.filter((group) => (group.role === "sink" ? node.kind === "pipeline" && group.topic === node.topic : node.reads.includes(group.topic)));
+  const groups = view.groups.filter((group) => (group.role === "sink" ? hasTable(node) && group.topic === node.topic : node.reads.includes(group.topic)));
   const lags = groups.filter((group) => group.lag).map(({ role, lag, lag_seconds: seconds }) => (seconds > LATE_SECONDS ? ["warning", `${role} ${duration(1000 * seconds)} behind`] : ["", `${role} ${short(lag)} behind`]));
   const deadLetters = view.aside.find((one) => one.topic === node.topic)?.dead_letters;
   return [

@@ -16,7 +16,7 @@ import { chosenZone, followZone } from "../zone-choice.js";
 import { barsOf, timeSeriesOf } from "./sql-chart.js";
 
 export const title = "SQL";
-export const isOffered = (declared) => declared.tables.length > 0;
+export const isOffered = (declared) => declared.tables.length + declared.views.length > 0;
 export const mount = (root) => new SqlView(root);
 
 const SHOWN_ROWS = 1000;
@@ -29,7 +29,7 @@ const quote = (name) => `"${name.replaceAll('"', '""')}"`;
 /** A statement that shows some rows of a table, and reads few. */
 function exampleOf(table) {
   const names = [...table.key, ...table.parts, table.time, ...table.columns.slice(0, 4).map(({ name }) => name)];
-  return `SELECT ${names.map(quote).join(", ")}\nFROM ${quote(table.name)}\nLIMIT 100`;
+  return `SELECT ${names.filter(Boolean).map(quote).join(", ")}\nFROM ${quote(table.name)}\nLIMIT 100`;
 }
 
 class SqlView {
@@ -51,7 +51,7 @@ class SqlView {
     try {
       const listed = [...(await tables()).values()].filter(({ isDeclared }) => isDeclared);
       const entry = (table) =>
-        h("details", {}, h("summary", {}, table.name), h("ul", {}, [...table.types].map(([name, type]) => h("li", {}, h("span", { class: "name" }, name), h("span", { class: "unit" }, type)))), h("a", { href: link("sql", { sql: exampleOf(table) }) }, "Show some rows"));
+        h("details", {}, h("summary", {}, table.name), h("ul", {}, [...table.types].map(([name, type]) => h("li", {}, h("span", { class: "name" }, name), h("span", { class: "unit" }, table.sql_types?.[name] ?? type)))), h("a", { href: link("sql", { sql: exampleOf(table) }) }, "Show some rows"));
       replace(this.schema, listed.map(entry), h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all, with lookups and archives"));
     } catch (problem) {
       replace(this.schema, failed(problem, () => this.showSchema()));

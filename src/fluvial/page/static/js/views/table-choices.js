@@ -12,7 +12,7 @@ const MEASURE = "metric";
 export const select = (label, name, value, options, onChoose = (chosen) => go(changed({ [name]: chosen }))) =>
   h("label", { class: "field" }, label, h("select", { name, onchange: (event) => onChoose(event.target.value) }, options.map(([one, text]) => h("option", { value: one, selected: one === value }, text))));
 
-export const tableLink = (table, values = {}) => link(hasHistory(table) ? "tables" : "fleet", { table: table.name, ...values });
+export const tableLink = (table, values = {}) => link(table.isView ? "views" : hasHistory(table) ? "tables" : "fleet", { table: table.name, ...values });
 
 export function tableChoice(known, table) {
   const listed = [...known.values()].filter((one) => one.isDeclared || one === table);

@@ -24,14 +24,14 @@ import { followRows } from "./table-live.js";
 import { partsSection, rowsTable, sectionsOf } from "./table-sections.js";
 
 export const title = "Tables";
-export const isOffered = () => true;
+export const isOffered = (declared) => declared.tables.length > 0 || !declared.views.length;
 export const mount = (root) => new TableView(root);
 
 const MOST = 8;
 
 /** The first declared table that has rows; null if none is declared. */
 async function firstTable(known, signal) {
-  const listed = [...known.values()].filter(({ isDeclared }) => isDeclared).sort((a, b) => hasHistory(b) - hasHistory(a));
+  const listed = [...known.values()].filter(({ isDeclared }) => isDeclared).sort((a, b) => a.isView - b.isView || hasHistory(b) - hasHistory(a));
   for (const table of listed) if ((await getJson("/v1/series", { table: table.name, limit: 1 }, signal)).series.length) return table;
   return listed[0] ?? null;
 }
@@ -84,7 +84,7 @@ class TableView {
   async showTable(signal) {
     const table = await tableNamed(this.params.get("table"));
     if (signal.aborted) return;
-    if (!hasHistory(table)) {
+    if (table.isView || !hasHistory(table)) {
       settle(tableLink(table));
       return;
     }

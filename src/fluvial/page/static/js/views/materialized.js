@@ -1,0 +1,192 @@
+// A materialized view: its SELECT, its rows, and a chart of them. They are read again when they change.
+
+import { getJson } from "../api.js";
+import { cell, columnHead, dataTable, isNumeric } from "../cells.js";
+import { ChartStack } from "../chart/stack.js";
+import { seriesColours } from "../colours.js";
+import { entitle, h, refresh, renew, replace } from "../dom.js";
+import { drawer } from "../drawer.js";
+import { takeAlong } from "../export.js";
+import { integer, plural } from "../format.js";
+import { keyLabel } from "../keys.js";
+import { follow } from "../live.js";
+import { Picker } from "../picker.js";
+import { goTo, rangeBar, rangeOf, shifted } from "../range.js";
+import { changed, go, link, settle } from "../router.js";
+import { empty, failed, waiting } from "../states.js";
+import { tableNamed, tables } from "../tables.js";
+import { rfc3339, zone } from "../time.js";
+import { barsOf, timeSeriesOf } from "./sql-chart.js";
+import { tableChoice, tableLink } from "./table-choices.js";
+
+export const title = "Views";
+export const isOffered = (declared) => declared.views.length > 0;
+export const mount = (root) => new MaterializedView(root);
+
+const MOST_KEYS = 8;
+const ROWS_PER_KEY = 2000;
+const SHOWN_ROWS = 500;
+// After this time, a change is in Cassandra, unless the sink lags.
+const SETTLED_MS = 2000;
+
+/** The columns as /v1/sql describes them. Keys name the lines of a chart, and a time without a zone is local, like a date. */
+function columnsOf(table) {
+  const typeOf = (name, type) => {
+    if (table.sql_types?.[name] === "TIMESTAMP") return "date";
+    return table.key.includes(name) ? "text" : ({ decimal: "number", varint: "integer" }[type] ?? type);
+  };
+  return [...table.types].map(([name, type]) => ({ name, type: typeOf(name, type) }));
+}
+
+/** Rows as arrays of some columns. */
+const resultOf = (columns, rows) => ({ columns, rows: rows.map((row) => columns.map(({ name }) => row[name])) });
+
+class MaterializedView {
+  constructor(root) {
+    this.side = h("div", { class: "side" });
+    this.head = h("header", { class: "viewhead" }, h("h1", {}, title));
+    this.body = h("div", { class: "viewbody" });
+    this.toolbar = h("div", { class: "toolbar" });
+    this.liveMark = h("span", { class: "live off", role: "status" });
+    this.stack = new ChartStack({ sync: "views", onZoom: goTo, onShift: shifted });
+    this.rows = h("div", { class: "sections" });
+    replace(root, h("div", { class: "split" }, drawer("Choose view and keys", this.side), h("div", { class: "pane" }, this.head, this.body)));
+  }
+
+  async update(params) {
+    this.asking?.abort();
+    this.asking = new AbortController();
+    this.params = params;
+    const { signal } = this.asking;
+    const waited = waiting(this.body, "Loading rows");
+    await this.show(signal).catch((problem) => this.fail(problem, signal));
+    waited();
+  }
+
+  fail(problem, signal) {
+    if (signal.aborted) return;
+    this.asking.abort();
+    this.table = null;
+    replace(this.liveMark);
+    replace(this.body, failed(problem, () => this.update(this.params)));
+  }
+
+  async show(signal) {
+    const { params } = this;
+    const known = await tables();
+    const table = params.has("table") ? await tableNamed(params.get("table")) : [...known.values()].find(({ isView }) => isView);
+    if (signal.aborted) return;
+    if (!table) replace(this.body, empty("No views", "No declared view exists that you may read.", h("code", {}, "fluvial init")));
+    else if (!table.isView || !params.has("table")) settle(tableLink(table));
+    else {
+      if (table !== this.table) this.useTable(table, known);
+      await this.showKeys(signal);
+    }
+  }
+
+  useTable(table, known) {
+    this.table = table;
+    this.picker?.close();
+    this.picker = table.key.length ? new Picker({ table: table.name, label: keyLabel(table.key), noun: "series", most: MOST_KEYS, onPick: (keys) => go(changed({ key: keys })) }) : null;
+    entitle(table.name);
+    renew(this.side, tableChoice(known, table), this.picker?.element ?? h("p", { class: "hint" }, "This view has no key."));
+    const definition = table.sql ? h("details", { open: true }, h("summary", {}, "SQL"), h("pre", { class: "definition" }, table.sql.trim())) : null;
+    renew(this.head, h("div", { class: "titleline" }, h("h1", {}, table.name), replace(this.liveMark)), definition, replace(this.toolbar));
+  }
+
+  async showKeys(signal) {
+    const { table, params } = this;
+    const keys = this.picker ? [...new Set(params.getAll("key"))].slice(0, MOST_KEYS) : [];
+    const lacksKey = this.picker && !keys.length;
+    this.picker?.mark(keys, seriesColours(keys));
+    if (lacksKey && table.time) return this.chooseKey(signal);
+    this.range = table.time && params.has("from") ? rangeOf(params) : {};
+    const { from, to } = this.range;
+    const hasRange = from !== undefined;
+    this.request = { table: table.name, key: keys, ...(hasRange ? { from: rfc3339(from), to: rfc3339(to), zone: zone() } : {}) };
+    let answers;
+    try {
+      answers = await this.read(signal);
+    } catch (problem) {
+      // An API key with a prefix cannot read a whole table.
+      if (lacksKey && problem.status === 403) return this.chooseKey(signal);
+      throw problem;
+    }
+    replace(this.body, this.stack.element, this.rows, takeAlong(this.request));
+    const shown = this.showRows(answers);
+    const ranges = table.time ? rangeBar({ range: hasRange ? this.range : { text: "all" }, shown, presets: ["all"] }) : null;
+    const allKeys = keys.length && !table.time ? h("a", { href: changed({ key: null }) }, "Show all keys") : null;
+    renew(this.toolbar, ranges, allKeys, h("a", { href: link("sql", { sql: `FROM "${table.name}" LIMIT 100` }) }, "Filter and sort with SQL"));
+    return this.followChanges(signal);
+  }
+
+  async chooseKey(signal) {
+    const first = await this.picker.first();
+    if (signal.aborted) return;
+    if (first) settle(changed({ key: first.joined }));
+    else replace(this.body, empty("No rows yet", `The view ${this.table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run")));
+  }
+
+  async read(signal) {
+    const keys = this.request.key.length ? this.request.key : [null];
+    const answers = await Promise.all(keys.map((key) => getJson("/v1/query", { ...this.request, key, order: "newest", limit: ROWS_PER_KEY }, signal)));
+    signal.throwIfAborted();
+    return answers;
+  }
+
+  /** Returns the time range on screen, or null. */
+  showRows(answers) {
+    const { table } = this;
+    const rows = answers.flatMap((answer) => answer.rows);
+    const keyOf = (row) => table.key.map((name) => row[name]).join();
+    if (!table.time) rows.sort((a, b) => keyOf(a).localeCompare(keyOf(b), "en", { numeric: true }));
+    const columns = columnsOf(table);
+    const named = [table.time, ...table.key].filter(Boolean).map((name) => columns.find((column) => column.name === name));
+    const drawn = resultOf([...named, ...columns.filter(({ type }) => isNumeric(type))], rows);
+    const lines = table.time ? timeSeriesOf(drawn) : null;
+    const shown = this.range.from === undefined ? lines : this.range;
+    this.stack.element.hidden = !lines;
+    if (lines) this.stack.show({ ...lines, from: shown.from, to: shown.to, colours: seriesColours(lines.series.map(({ joined }) => joined)) });
+    const isPartial = answers.some(({ next }) => next);
+    const facts = [
+      `${isPartial ? (table.time ? "The newest " : "The first ") : ""}${plural(rows.length, "row")}`,
+      rows.length > SHOWN_ROWS ? `the table shows ${integer(SHOWN_ROWS)}` : null,
+      isPartial ? "downloads have all rows" : null,
+    ];
+    const body = rows.slice(0, SHOWN_ROWS).map((row) => h("tr", {}, columns.map(({ name, type }) => cell(type === "text" ? row[name]?.toString() : row[name], type))));
+    const list = dataTable("result", "Rows", columns.map(({ name, type }) => columnHead(name, type)), body);
+    refresh(this.rows, !table.time && table.key.length ? barsOf(drawn) : null, h("section", {}, h("p", { class: "facts" }, facts.filter(Boolean).join("; ")), list));
+    return shown;
+  }
+
+  followChanges(signal) {
+    let changedAt = 0;
+    let timer = null;
+    const readAgain = async () => {
+      const began = Date.now();
+      await this.read(signal).then((answers) => this.showRows(answers), (problem) => this.fail(problem, signal));
+      timer = changedAt > began - SETTLED_MS && !signal.aborted ? setTimeout(readAgain, SETTLED_MS) : null;
+    };
+    const onChange = () => {
+      changedAt = Date.now();
+      timer ??= setTimeout(readAgain, SETTLED_MS);
+    };
+    const onState = (state, problem) => {
+      this.liveMark.className = `live ${state === "live" ? "on" : "off"}`;
+      this.liveMark.title = problem?.message ?? "";
+      replace(this.liveMark, { live: "Live", waiting: "Reconnecting", off: "Not live" }[state]);
+      if (state === "live") onChange();
+    };
+    const unfollow = follow({ table: this.table.name, keys: this.request.key }, { onRow: onChange, onDelete: onChange, onGap: onChange, onPing() {}, onState });
+    signal.addEventListener("abort", () => {
+      clearTimeout(timer);
+      unfollow();
+    });
+  }
+
+  unmount() {
+    this.asking?.abort();
+    this.stack.close();
+    this.picker?.close();
+  }
+}
