@@ -1,19 +1,22 @@
 """Event topics: the event of each topic, and its fields as targets of an import."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
+from fluvial.avro.sql_types import MICROS, RECORD_TIME, SQL_TABLE, SQL_TYPE, TIMESTAMPS, SqlType, parse_sql_type
+from fluvial.avro.tables import TableRules
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of
 from fluvial.producers.files.source_files import ImportFileError
 
-Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "unsupported"]
+# "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON and nested ones.
+Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "typed", "unsupported"]
 
 _RANGES = {"int": (-(1 << 31), (1 << 31) - 1), "long": (-(1 << 63), (1 << 63) - 1), "boolean": (0, 1)}
 _PER_SECOND = {"timestamp-millis": 1_000, "timestamp-micros": 1_000_000}
@@ -36,6 +39,7 @@ class EventField:
     low: int = _RANGES["long"][0]
     high: int = _RANGES["long"][1]
     symbols: tuple[str, ...] = ()
+    sql_type: SqlType | None = None
 
     @property
     def is_boolean(self) -> bool:
@@ -49,14 +53,32 @@ class EventField:
 
 
 def event_fields(schema: Mapping[str, Any]) -> tuple[EventField, ...]:
-    """Return the fields of an Avro record schema (parsed JSON), in its order."""
-    return tuple(_field(f) for f in schema["fields"])
+    """Return the fields of an Avro record schema (parsed JSON), in its order.
+
+    The time of a SQL table is one field in microseconds here; `TableRules.split_time` makes two of it.
+    """
+    return tuple(_field(f) for f in schema["fields"] if f["name"] != MICROS or SQL_TABLE not in schema)
+
+
+def sql_field(name: str, sql_type: SqlType) -> EventField:
+    """Return a nullable field for the values of a SQL type."""
+    field = EventField(name, "typed", nullable=True, sql_type=sql_type)
+    if sql_type.name in TIMESTAMPS:
+        return replace(field, kind="time", per_second=1_000_000)
+    if sql_type.carrier in _RANGES and not sql_type.logical:
+        low, high = sql_type.bounds or _RANGES[sql_type.carrier]
+        return replace(field, kind="integer", low=low, high=high)
+    if sql_type.carrier in ("float", "double"):
+        return replace(field, kind="number")
+    return replace(field, kind="text") if sql_type.name == "VARCHAR" else field
 
 
 def _field(declared: Mapping[str, Any]) -> EventField:
     name, avro = declared["name"], declared["type"]
     has_default, default = "default" in declared, declared.get("default")
     nullable = isinstance(avro, list) and "null" in avro
+    if SQL_TYPE in declared:
+        return replace(sql_field(name, parse_sql_type(declared[SQL_TYPE])), nullable=nullable)
     if isinstance(avro, list):
         rest = [b for b in avro if b != "null"]
         avro = rest[0] if len(rest) == 1 else "unsupported"
@@ -143,6 +165,14 @@ def event_topic(catalog: Catalog, topic: str, event: str | None = None, key: str
     fields = {field.name: field for field in event_fields(schema)}
     if key is not None and key not in fields:
         raise ImportFileError(f"--key {key}: the event has no such field", hint=f"use one of {', '.join(fields)}")
+    if declared is not None and (table := TableRules.of(schema)) is not None:
+        if key not in (None, declared.key):
+            raise ImportFileError(f"--key {key}: the table {topic} declares its record key", hint="remove --key")
+        first_key = (*table.record_key, *fields)[0]
+        identities = _find_identities(declared, (), {*fields, MICROS})
+        return EventTopic(
+            topic, schema, first_key, declared.event_time, frozenset(), declared=True, identities=identities
+        )
     key = key or (model.key if model else None)
     if key is None and declared is not None:
         # All of its pipelines are repartitioned, so any field spreads the events well enough.
@@ -195,7 +225,7 @@ def completing_pipelines(catalog: Catalog, into: EventTopic) -> tuple[PlannedPip
         raise ImportFileError(
             f"--complete: no pipeline reads topic {into.topic}, so it has no windows", hint="remove --complete"
         )
-    return catalog.pipelines
+    return () if into.event_time == RECORD_TIME else catalog.pipelines
 
 
 def _directory(catalog: Catalog, event: str) -> Path:

@@ -4,6 +4,8 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
+from fluvial.avro.sql_types import RECORD_TIME
+from fluvial.columnar.columns import longs
 from fluvial.columnar.records import Column, EventColumns, RecordColumns, Spans
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.selection import find_unusable
@@ -27,7 +29,7 @@ class ImportCheck:
         offset = np.arange(n)
         now = np.full(n, self._clock_ms())
         records = RecordColumns(self._plan.topic, 0, offset, now, keys, values, np.zeros(n, np.int64), n)
-        events = EventColumns(columns, np.ones(n, np.bool_), ())
+        events = EventColumns({**columns, RECORD_TIME: longs(now)}, np.ones(n, np.bool_), ())
         errors = find_unusable(records, events, self._plan, max_ahead_ms=self._max_ahead_ms, upstream_partitions=0)
         ahead = f"{self._plan.event_time}: more than {self._max_ahead_ms / 1000:g} s ahead of Kafka's clock"
         return [(e.row, ahead if e.error_type == AHEAD_OF_TIME else e.message) for e in errors]

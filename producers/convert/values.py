@@ -184,7 +184,7 @@ def _text_lists(array: pa.Array, nulls: Sequence[str], invalid: InvalidRows, whe
     item_faults = InvalidRows(len(items))
     texts = spans_from_arrow(to_texts(items, nulls, item_faults, where, path))
     item_faults.mark(texts.length < 0, f"{where}: null in a list")
-    _mark_lists(offsets, item_faults, invalid)
+    mark_lists(offsets, item_faults, invalid)
     return StringLists(offsets, texts)
 
 
@@ -196,11 +196,12 @@ def _number_lists(array: pa.Array, nulls: Sequence[str], invalid: InvalidRows, w
     item_faults = InvalidRows(len(items))
     numbers = to_doubles(items, nulls, item_faults, where)
     item_faults.mark(~numbers.valid, f"{where}: null in a list")
-    _mark_lists(offsets, item_faults, invalid)
+    mark_lists(offsets, item_faults, invalid)
     return DoubleLists(offsets, numbers.values)
 
 
-def _mark_lists(offsets: I64, items: InvalidRows, invalid: InvalidRows) -> None:
+def mark_lists(offsets: I64, items: InvalidRows, invalid: InvalidRows) -> None:
+    """Mark the lists that have an invalid item."""
     bad = items.bad_rows()
     rows = np.searchsorted(offsets, bad, side="right") - 1
     for row, item in zip(rows.tolist(), bad.tolist(), strict=True):

@@ -10,6 +10,7 @@ import numpy as np
 
 from fluvial.columnar.columns import concat_spans, spans_from_strings
 from fluvial.columnar.records import I64, U8, Mask, RecordColumns, RowError, Spans, StringLists
+from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.external.json_scanner import LIST, MISSING, NESTED_LIST, OBJECT, SCALAR
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.files.record_paths import resolve_path, value_at
@@ -29,15 +30,6 @@ class RecordFormat(Protocol):
             RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
         """
         ...
-
-
-class WrittenNumber(float):
-    """A number that remembers its text, so that a string field gets 1.10 and not 1.1."""
-
-    __slots__ = ("text",)
-
-    def __init__(self, text: str) -> None:
-        self.text = text
 
 
 class CompositeValue(dict[str, Any]):

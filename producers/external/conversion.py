@@ -8,7 +8,7 @@ import numpy as np
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.columnar.columns import repeat_text
+from fluvial.columnar.columns import repeat_text, values_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.declare.external import METRIC, UNIT, VALUE, Format
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
@@ -23,6 +23,7 @@ from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter,
 from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat, JsonScanner
 from fluvial.producers.external.logical_types import decode_paths
+from fluvial.producers.external.tombstones import find_tombstones, read_tombstones
 from fluvial.producers.files.record_paths import explode
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
@@ -93,7 +94,9 @@ class Converter:
         self._privacy = privacy
         self._measures = self._measure_mapping()
         is_one_event = self.source.explode is None and self.source.values is None
-        self._scanner = JsonScanner(self.mapping.paths) if self.source.format == "json" and is_one_event else None
+        can_scan = self.source.format == "json" and is_one_event and not self.mapping.needs_decoded
+        self._scanner = JsonScanner(self.mapping.paths) if can_scan else None
+        self.is_changing = self.mapping.table is not None and bool(self.mapping.table.primary_key)
 
     def without_erased(self, erased: ErasedIdFilter) -> "Converter":
         """Return a converter that skips the events and dead letters of erased ids."""
@@ -106,12 +109,12 @@ class Converter:
             RegistryUnavailableError: a schema is not known yet, and the registry is unavailable.
         """
         documents, errors = self._decode(records)
-        is_usable = records.value.length >= 0
+        is_usable = (records.value.length >= 0) | (find_tombstones(records) & self.is_changing)
         is_usable[[error.row for error in errors]] = False
         is_selected = is_usable[documents.row] & self.mapping.select(documents)
         columns, field_errors = self.mapping.convert(documents, is_selected)
         columns = self._privacy.apply(with_normal_hashtags(columns), self.mapping.fields)
-        all_keys = as_key_text(columns[self.topic.key]) if self.topic.key else repeat_text(None, len(documents.row))
+        all_keys = self._record_keys(columns, len(documents.row))
         is_usable[[error.row for error in field_errors]] = False
         if self._erased.may_apply(records):
             is_erased = self._find_erased(documents, columns)
@@ -127,14 +130,19 @@ class Converter:
         errors += [*field_errors, *(RowError(row, VALIDATE, "TooLarge", message) for row in too_large.tolist())]
         errors.sort(key=lambda error: error.row)
         fits = ~np.isin(rows, too_large)
-        times = columns[self.topic.event_time]
-        assert isinstance(times, Longs)
+        # Copies are sorted by these times, but changes must keep the order of the log.
+        times = np.zeros_like(rows) if self.is_changing else values_of(columns, self.topic.event_time)
         rows = rows[fits]
-        events = EncodedEvents(records.offset[rows], times.values[fits], all_keys.take(chosen[fits]), values.take(fits))
+        events = EncodedEvents(records.offset[rows], times[fits], all_keys.take(chosen[fits]), values.take(fits))
         skipped = len(records) - len(errors) - int(np.count_nonzero(np.diff(rows, prepend=-1)))
         letters = self._dead_letters(documents, errors, all_keys)
         taken_as_utc = self.mapping.find_taken_as_utc(documents)
         return Conversion(len(records), events, errors, letters, skipped, _filled_fields(columns), taken_as_utc)
+
+    def _record_keys(self, columns: Mapping[str, Column], count: int) -> Spans:
+        if self.mapping.table is not None:
+            return self.mapping.table.record_keys(columns)
+        return as_key_text(columns[self.topic.key]) if self.topic.key else repeat_text(None, count)
 
     def _find_erased(self, documents: Documents, columns: Mapping[str, Column]) -> Mask:
         """Return which documents have an erased id: in its field, or at the path that this field had then."""
@@ -152,10 +160,15 @@ class Converter:
         return is_erased
 
     def _decode(self, records: RecordColumns) -> tuple[Documents, list[RowError]]:
-        if self._scanner is not None and not self._may_have_logical_types(records):
+        tombstones = {}
+        if self.is_changing and find_tombstones(records).any():
+            tombstones = read_tombstones(records, self._format, self.mapping.find_key_paths())
+        if self._scanner is not None and not tombstones and not self._may_have_logical_types(records):
             cells, errors = self._scanner.scan(records)
             return Documents(records, np.arange(len(records)), cells), errors
         decoded, errors = self._format.decode(records)
+        for row, tombstone in tombstones.items():
+            decoded[row] = tombstone
         documents, rows = [], []
         for row, record in enumerate(decoded):
             try:
@@ -165,7 +178,8 @@ class Converter:
             else:
                 documents += parts
                 rows += [row] * len(parts)
-        return Documents(records, np.array(rows, np.int64), cells_of_documents(documents, self.mapping.paths)), errors
+        cells = cells_of_documents(documents, self.mapping.paths)
+        return Documents(records, np.array(rows, np.int64), cells, documents), errors
 
     def _may_have_logical_types(self, records: RecordColumns) -> bool:
         if self.mapping.logical_types:

@@ -108,7 +108,7 @@ class Copier:
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._failure: str | None = None
         self._failed_transactions = 0
-        self._writes_ticks = True
+        self._writes_ticks = not converter.is_changing
         self._has_warned = False
         self._suspension: str | None = None
 
@@ -183,7 +183,8 @@ class Copier:
         self._writes_ticks = False
         started_ms, shapes = _now_ms(), await asyncio.to_thread(self.check_topics)
         await first_of(self._take_part(), self._wait_until_copied(shapes, report))
-        await announce_copied(self._kafka, self.topic, shapes[self.topic].partitions, started_ms)
+        if not self._converter.is_changing:
+            await announce_copied(self._kafka, self.topic, shapes[self.topic].partitions, started_ms)
 
     async def _wait_until_copied(self, shapes: Mapping[str, TopicShape], report: Callable[[int], None]) -> None:
         async with LogReader(self._kafka, {self.source}) as reader:

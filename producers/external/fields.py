@@ -1,6 +1,6 @@
 """Where each field of an event is in an external record, and its conversion to a column. Pure."""
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from decimal import Decimal
 from typing import Any
@@ -9,21 +9,25 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from fluvial.avro.sql_types import RECORD_TIME
+from fluvial.avro.tables import TableRules
 from fluvial.columnar.arrow import UTC_MS, spans_to_binary
 from fluvial.columnar.arrow_columns import mask_of
+from fluvial.columnar.columns import longs
 from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
+from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
 from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
-from fluvial.producers.convert.values import bytes_of, convert_column
+from fluvial.producers.convert.values import bytes_of
 from fluvial.producers.event_topics import EventField, event_fields
-from fluvial.producers.external.cells import Cells, TypedTime, cell_text
+from fluvial.producers.external.cells import Cells, TypedTime, cell_text, find_value
 from fluvial.producers.external.json_scanner import LIST, NESTED_LIST, OBJECT
 from fluvial.producers.external.logical_types import DECIMAL, NAMES, EncodedTime, LogicalType
 from fluvial.producers.files.rejections import InvalidRows, quoted
-from fluvial.producers.gateway.validation import MAX_KEY_BYTES
+from fluvial.producers.gateway.validation import MAX_KEY_BYTES, check_table_rows
 from fluvial.transport.record_batches import header_values
 
 VALIDATE = "validate"
@@ -38,11 +42,15 @@ _SCIENTIFIC = r"^-?\d{1,19}(\.\d{1,30}[eE][+-]?|[eE][+-])\d{1,2}$"
 
 @dataclass(frozen=True, slots=True)
 class Documents:
-    """n documents, each of which may become an event: the ``cells`` of their paths, and the ``row`` of their ``records``."""
+    """n documents, each of which may become an event: the ``cells`` of their paths, and the ``row`` of their ``records``.
+
+    ``decoded`` are the documents themselves, unless a scanner has found the cells.
+    """
 
     records: RecordColumns
     row: I64
     cells: Cells
+    decoded: Sequence[Any] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +71,8 @@ class FieldMapping:
 
     Attributes:
         fields: those of its event.
+        table: its rules, if it is a SQL table.
+        needs_decoded: whether a field takes values for which cells have no form, such as objects.
         paths: what it reads from the values of records, in the order of `Cells`.
         declared_paths: those of them that the declaration names.
         logical_types: the declared ones, by path.
@@ -78,6 +88,8 @@ class FieldMapping:
         assert topic.source is not None
         self._topic, self._external = topic, topic.source
         self.fields = event_fields(schema)
+        self.table = TableRules.of(schema)
+        self.needs_decoded = any(map(_takes_decoded, self.fields))
         self._rules = self._time_rules()
         self._sources = [self._find_source(field, unread) for field in self.fields]
         paths = [*(path for source in self._sources for path in source.parts[1::2]), *self._external.where]
@@ -102,6 +114,8 @@ class FieldMapping:
             matches = mask_of(pc.is_in(self._texts(documents, path), accepted))
             if (as_numbers := self._with_times_as(documents, path, _as_number)) is not documents:
                 matches |= mask_of(pc.is_in(self._texts(as_numbers, path), accepted))
+            if not _is_metadata(path):  # a tombstone has no values
+                matches |= documents.records.value.length[documents.row] < 0
             is_selected &= matches
         return is_selected
 
@@ -111,12 +125,25 @@ class FieldMapping:
         errors: dict[int, RowError] = {}
         for source in self._sources:
             invalid = InvalidRows(len(documents.row))
-            cells = self._read(self._with_times_for(documents, source), source, invalid)
+            if _takes_decoded(source.field) and source.only_path in self.paths:
+                cells = [find_value(document, source.parts[1]) for document in documents.decoded]
+            else:
+                cells = self._read(self._with_times_for(documents, source), source, invalid)
             columns[source.field.name] = self._convert_field(documents, cells, source, invalid)
             for document in np.flatnonzero(~invalid.good & is_selected).tolist():
                 if (row := int(documents.row[document])) not in errors:
-                    errors[row] = _describe_error(row, source, invalid.reason(document), cells[document].as_py())
+                    cell = None if isinstance(cells, list) else cells[document].as_py()
+                    errors[row] = _describe_error(row, source, invalid.reason(document), cell)
+        if self.table is not None:
+            errors = self._check_table(self.table, documents, columns, is_selected) | errors
+            columns = self.table.split_time(columns) | {RECORD_TIME: longs(documents.records.timestamp[documents.row])}
         return columns, list(errors.values())
+
+    def find_key_paths(self) -> dict[str, str]:
+        """Return the paths in values from which a changing table gets its primary key, each with its column."""
+        primary_key = () if self.table is None else self.table.primary_key
+        sources = [source for source in self._sources if source.field.name in primary_key]
+        return {path: source.field.name for source in sources for path in source.parts[1::2] if path in self.paths}
 
     def fill_template(self, documents: Documents, template: str) -> list[bytes | None]:
         """Return the text of a path, or of a text with paths in braces, for each document."""
@@ -133,9 +160,23 @@ class FieldMapping:
             source.field.name
             for source in self._sources
             if source.field.kind == "time"
+            and (source.field.sql_type is None or source.field.sql_type.name != "TIMESTAMP")
             and self._rules.zone is None
             and any(map(_is_wall_clock, self._typed_times(documents, source.only_path)))
         )
+
+    def _check_table(
+        self, table: TableRules, documents: Documents, columns: Mapping[str, Column], is_selected: Mask
+    ) -> dict[int, RowError]:
+        invalid = InvalidRows(len(documents.row))
+        check_table_rows(table, columns, invalid)
+        sources = {source.field.name: source for source in self._sources}
+        errors = {}
+        for document in np.flatnonzero(~invalid.good & is_selected).tolist():
+            row = int(documents.row[document])
+            reason = invalid.reason(document)
+            errors[row] = _describe_error(row, sources[reason.partition(":")[0]], reason, None)
+        return errors
 
     def _parse_logical_types(self) -> dict[str, LogicalType]:
         types = {}
@@ -208,7 +249,7 @@ class FieldMapping:
         if field.kind == "unsupported":
             hint = "use strings, enums, numbers, booleans, timestamps, and arrays of strings or doubles"
             raise self._refusal(f"field {name} has a type that cannot be converted", hint)
-        if name == self._topic.event_time:  # it may be declared as a plain long
+        if name == self._topic.event_time and self.table is None:  # it may be declared as a plain long
             field = replace(field, kind="time", per_second=1_000)
         if name in unread:
             return _Source(field, (), name)
@@ -274,13 +315,19 @@ class FieldMapping:
     def _convert_cells(self, cells: pa.Array, field: EventField, rules: TimeRules, invalid: InvalidRows) -> Column:
         if field.kind == "integer" and not field.is_boolean:
             cells = _expand_exponents(cells)
-        column = convert_column(cells, field, rules, self._external.nulls, invalid, field.name)
+        column = convert_field(cells, field, rules, self._external.nulls, invalid, field.name)
+        if self.table is not None:
+            return column
         if field.name in (self._topic.key, self._topic.event_time):
             invalid.mark(is_null(column), f"{field.name}: missing")
         if field.name == self._topic.key and isinstance(column, Spans):
             invalid.mark(column.length == 0, f"{field.name}: empty")
             invalid.mark(column.length > MAX_KEY_BYTES, f"{field.name}: more than {MAX_KEY_BYTES:,} bytes")
         return column
+
+
+def _takes_decoded(field: EventField) -> bool:
+    return field.sql_type is not None and (bool(field.sql_type.members) or field.sql_type.name in ("JSON", "BLOB"))
 
 
 def _expand_exponents(cells: pa.Array) -> pa.Array:

@@ -10,10 +10,12 @@ from typing import Any, Literal
 
 import numpy as np
 
+from fluvial.avro.sql_types import TIMESTAMPTZ
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.external import KEY, TIMESTAMP, External, Format
 from fluvial.declare.topics import Topic
+from fluvial.declare.views import SqlColumn, SqlTable
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, times_from_text
 from fluvial.producers.convert.values import hold_numbers
@@ -38,8 +40,17 @@ _AVRO_TYPES: dict[Kind, Any] = {
     "strings": {"type": "array", "items": "string"},
     "doubles": {"type": "array", "items": "double"},
 }
-_TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "created", "updated", "ms"})
-_ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
+_SQL_TYPES: dict[Kind, str] = {
+    "string": "VARCHAR",
+    "long": "BIGINT",
+    "double": "DOUBLE",
+    "boolean": "BOOLEAN",
+    "time": TIMESTAMPTZ,
+    "strings": "VARCHAR[]",
+    "doubles": "DOUBLE[]",
+}
+TIME_WORDS = frozenset({"time", "timestamp", "ts", "at", "date", "datetime", "created", "updated", "ms"})
+ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"})
 # A sample of these may have only whole numbers by chance.
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
 CHANGES_NOTE = (
@@ -61,6 +72,8 @@ class InferredField:
     path: str
     kind: Kind
     texts: Sequence[bytes | None] = field(repr=False)
+    #: The type that the records declare, if only a SQL table has it.
+    exact_type: str | None = None
 
     @property
     def is_required(self) -> bool:
@@ -87,6 +100,20 @@ class Suggestion:
     total: str | None
     notes: Sequence[str]
     kind: TopicKind = EVENTS
+    fields: Sequence[InferredField] = ()
+
+    def as_table(self, name: str) -> SqlTable:
+        """Return it as a SQL table. Records that are versions of their keys make a changing one."""
+        topic = self.topic
+        columns = tuple(
+            SqlColumn(f.name, TIMESTAMPTZ, is_nullable=False)
+            if f.name == topic.event_time
+            else SqlColumn(f.name, f.exact_type or _SQL_TYPES[f.kind], is_nullable=f.name != topic.key)
+            for f in self.fields
+        )
+        if self.kind in (COMPACTED, WITH_TOMBSTONES) and topic.key is not None:
+            return SqlTable(name, name, columns, primary_key=(topic.key,), source=topic.source)
+        return SqlTable(name, name, columns, topic.key, topic.event_time, source=topic.source)
 
 
 def suggest(
@@ -118,7 +145,7 @@ def suggest(
         notes.append(f"{local.path!r} has times without a zone: correct time_zone, or use --timezone")
         time_zone = "UTC"
     paths = {f.name: f.path for f in fields if f.name != f.path}
-    event = "".join(word.capitalize() for word in _words(source)).lstrip("0123456789") + "Event"
+    event = "".join(word.capitalize() for word in split_words(source)).lstrip("0123456789") + "Event"
     external = External(source, name, fields=paths, time_zone=time_zone)
     topic = Topic(f"{source[:200]}.events", event, key.name if key else None, time.name, source=external)
     schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}
@@ -126,7 +153,7 @@ def suggest(
     groups = [f for f in fields if f.kind == "string" and f.is_required and 1 < len(set(f.texts)) <= MAX_GROUPS]
     group = _find_field(fields, kind.operation, "string") or min(groups, key=lambda f: len(set(f.texts)), default=None)
     total = None if kind.has_changes else next((f.name for f in fields if f.kind == "double"), None)
-    return Suggestion(topic, schema, group.name if group else None, total, notes, kind)
+    return Suggestion(topic, schema, group.name if group else None, total, notes, kind, fields)
 
 
 def _find_topic_kind(
@@ -178,8 +205,24 @@ def _infer_fields(documents: Sequence[dict[str, Any]], notes: list[str]) -> list
             texts = [cell_text(values[row]) if row in values else None for row in range(len(documents))]
             if kind not in ("string", "strings", "doubles"):
                 texts = [text or None for text in texts]
-            fields.append(InferredField(_new_name(path, fields), path, kind, texts))
+            fields.append(
+                InferredField(
+                    new_field_name(path, [f.name for f in fields]),
+                    path,
+                    kind,
+                    texts,
+                    _find_exact_type(list(values.values())),
+                )
+            )
     return fields
+
+
+def _find_exact_type(values: Sequence[Any]) -> str | None:
+    if all(isinstance(value, Decimal) and value.is_finite() for value in values):
+        scale = max(0, *(-value.as_tuple().exponent for value in values))
+        return f"DECIMAL(38,{scale})" if scale + max(0, *(value.adjusted() for value in values)) < 38 else None
+    is_date = all(type(value) is date or (isinstance(value, EncodedTime) and value.kind == "date") for value in values)
+    return "DATE" if is_date else None
 
 
 def _leaves(value: Any, path: str, depth: int) -> Iterator[tuple[str, Any]]:
@@ -198,7 +241,7 @@ def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | No
             return None
         return "doubles" if items and all(map(_is_number, items)) else "strings"
     values = [value for value in values if value != ""]
-    texts, words = [cell_text(value) for value in values], set(_words(path))
+    texts, words = [cell_text(value) for value in values], set(split_words(path))
     if not values:
         return "string"
     if any(isinstance(value, bytes) for value in values) and not all(map(_is_text, texts)):
@@ -209,23 +252,23 @@ def _infer_kind(path: str, values: Sequence[Any], notes: list[str]) -> Kind | No
     if _most(isinstance(value, bool) for value in values):
         return "boolean"
     is_numeric = _most(map(_is_number, values))
-    may_be_time = bool(words & _TIME_WORDS) or not (is_numeric or _most(_has_only_digits(text) for text in texts))
+    may_be_time = bool(words & TIME_WORDS) or not (is_numeric or _most(_has_only_digits(text) for text in texts))
     if may_be_time and _is_time(path, values, texts, notes):
         return "time"
     if is_numeric:
         return _infer_number_kind(path, [value for value in values if _is_number(value)], notes)
     strings = [text.decode(errors="replace") for text in texts]
-    is_quoted_measure = not words & _ID_WORDS and (words & _MEASURE_WORDS or any("." in text for text in strings))
+    is_quoted_measure = not words & ID_WORDS and (words & _MEASURE_WORDS or any("." in text for text in strings))
     return "double" if is_quoted_measure and _most(hold_numbers([text], ()) for text in strings) else "string"
 
 
 def _infer_number_kind(path: str, numbers: Sequence[Any], notes: list[str]) -> Kind:
-    words = set(_words(path))
+    words = set(split_words(path))
     if any(map(_is_rounded_by_double, numbers)):
         is_whole = all(cell_text(number).lstrip(b"-").isdigit() for number in numbers)
         if not is_whole:
             notes.append(f"{path!r} has more digits than a double: as a string, it would keep all of them")
-    elif words & _ID_WORDS:  # pandas writes ids as 14620.0
+    elif words & ID_WORDS:  # pandas writes ids as 14620.0
         is_whole = all(float(number).is_integer() for number in numbers if not isinstance(number, int))
     else:
         is_whole = all(isinstance(number, int) for number in numbers) and not words & _MEASURE_WORDS
@@ -267,7 +310,7 @@ def _choose_time(
 ) -> InferredField:
     times = [f for f in fields if f.kind == "time" and _most(text is not None for text in f.texts)]
     if times:
-        time = max(times, key=lambda f: len({"event", "time", "timestamp", "created", "ts"} & set(_words(f.path))))
+        time = max(times, key=lambda f: len({"event", "time", "timestamp", "created", "ts"} & set(split_words(f.path))))
         if others := [f.name for f in times if f is not time]:
             notes.append(f"event_time is {time.name}; it could also be {', '.join(others)}")
         return time
@@ -277,7 +320,9 @@ def _choose_time(
             hint="write the declaration yourself, with time_format= or time_unit=: docs/external-topics.md",
         )
     notes.append("no field is clearly a time, so event_time is the timestamp of the Kafka record")
-    return InferredField(_new_name("event_time", fields), TIMESTAMP, "time", [b"%d" % ms for ms in timestamps])
+    return InferredField(
+        new_field_name("event_time", [f.name for f in fields]), TIMESTAMP, "time", [b"%d" % ms for ms in timestamps]
+    )
 
 
 def _choose_key(
@@ -288,8 +333,8 @@ def _choose_key(
         if _most(text == key for text, key in zip(candidate.texts, keys, strict=True)):
             return candidate
     if all(key and _is_text(key) and key.decode().isprintable() for key in keys):
-        return InferredField(_new_name("record_key", fields), KEY, "string", keys)
-    key = next((f for f in candidates if set(_words(f.path)) & _ID_WORDS), None)
+        return InferredField(new_field_name("record_key", [f.name for f in fields]), KEY, "string", keys)
+    key = next((f for f in candidates if set(split_words(f.path)) & ID_WORDS), None)
     notes.append(
         f"the records have no usable keys, so key is {key and key.name}: choose the field that most pipelines group by"
     )
@@ -304,16 +349,16 @@ def _try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> st
     return f"{len(errors):,} of {total:,} sampled records would become dead letters, such as: {errors[0].message}"
 
 
-def _new_name(path: str, fields: Sequence[InferredField]) -> str:
+def new_field_name(path: str, other_names: Sequence[str]) -> str:
     """Return a name for Avro that no other field has."""
     name = re.sub(r"[^A-Za-z0-9_]+", "_", path).strip("_") or "field"
     name = f"field_{name}" if name[0].isdigit() else name
-    while any(f.name.lower() == name.lower() for f in fields):
+    while any(other.lower() == name.lower() for other in other_names):
         name += "_2"
     return name
 
 
-def _words(path: str) -> list[str]:
+def split_words(path: str) -> list[str]:
     """Return the words of a name in snake_case or camelCase."""
     return [word.lower() for word in re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|[0-9]+", path)]
 

@@ -11,7 +11,8 @@ import numpy as np
 from fluvial.avro.decode_kernel import FRAME
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import RecordColumns, RowError, Spans
-from fluvial.producers.external.cells import DECODE, Cells, WrittenNumber, cells_of_documents
+from fluvial.producers.convert.written_values import WrittenNumber
+from fluvial.producers.external.cells import DECODE, Cells, cells_of_documents
 from fluvial.producers.external.json_scanner import MAX_DEPTH, NO_PATH, PathTree, ScanMemory, ScanOutput, scan_records
 from fluvial.producers.external.json_schemas import (
     PAYLOAD,

@@ -71,7 +71,7 @@ class SharedTimes:
 
 def identity_fields(plan: ImportPlan) -> tuple[str, ...]:
     """Return the fields that identify the readings of a line; none for other events than readings."""
-    if not {EVENT_TIME, METRIC, VALUE, SEQUENCE} <= {f.name for f in plan.fields}:
+    if plan.table is not None or not {EVENT_TIME, METRIC, VALUE, SEQUENCE} <= {f.name for f in plan.fields}:
         return ()
     return tuple(name for name in (plan.key, METRIC, SEQUENCE, EVENT_TIME) if name in plan.columns)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 
+from fluvial.avro.sql_types import MICROS
 from fluvial.columnar.records import I64, is_null
 from fluvial.engine.hashing import hash_spans
 from fluvial.producers.convert.mojibake import find_mojibake, repair_text
@@ -28,6 +29,7 @@ class EventNotes:
         # `ConflictFinder` compares readings.
         self._finders = [] if identity_fields(plan) else [_DuplicateFinder(identity) for identity in identities]
         self._file_numbers: dict[Path, int] = {}
+        self._text_fields = [field.name for field in plan.fields if field.kind in ("text", "texts")]
         self._text_note = ""
 
     def add(self, path: Path, lines: I64, events: EncodedEvents) -> None:
@@ -35,8 +37,8 @@ class EventNotes:
         file_number = self._file_numbers.setdefault(path, len(self._file_numbers))
         for finder in self._finders:
             finder.add(file_number, lines[events.accepted.row], events)
-        for name, column in events.accepted.columns.items():
-            if not self._text_note and (word := find_mojibake(column)):
+        for name in self._text_fields:
+            if not self._text_note and (word := find_mojibake(events.accepted.columns[name])):
                 self._text_note = (
                     f"{path}: {name} seems to be encoded twice. "
                     f"To import {word[:60]!r} as {repair_text(word)[:60]!r}, add --repair-text"
@@ -89,7 +91,8 @@ class _DuplicateFinder:
         entries = entries[np.argsort(entries["identity"], kind="stable")]
         repeats = np.flatnonzero(entries["identity"][1:] == entries["identity"][:-1])
         differs = entries["content"][repeats] != entries["content"][repeats + 1]
-        fields = " and ".join([*sorted(self._identity.scope), " or ".join(self._identity.choices)])
+        names = [*sorted(self._identity.scope), " or ".join(self._identity.choices)]
+        fields = " and ".join(name for name in dict.fromkeys(names) if name != MICROS)
         for kind, positions in (("different", repeats[differs]), ("equal", repeats[~differs])):
             if not len(positions):
                 continue

@@ -24,6 +24,7 @@ from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
+from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.time_formats import interval_starts
 from fluvial.producers.convert.times import TimeRules, format_time
 from fluvial.producers.convert.units import without_unit
@@ -32,7 +33,6 @@ from fluvial.producers.convert.values import (
     MIXED,
     bytes_of,
     cell_texts,
-    convert_column,
     is_text,
     mixed_values,
     plain_numbers,
@@ -137,15 +137,20 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
         parts = [repair_cells(part) for part in parts]
     source = ",".join(plan.columns_of(f.name))
     cells = parts[0]
+    is_number = f.kind in ("number", "integer") or (f.sql_type is not None and f.sql_type.is_decimal)
     if f.kind == "time":
         cells = join_times(parts, invalid, f.name) if len(parts) > 1 else cells
         valid_before = invalid.good
-        column = convert_column(cells, f, times, plan.nulls, invalid, source)
+        column = convert_field(cells, f, times, plan.nulls, invalid, source)
         rows = np.flatnonzero(valid_before & ~invalid.good)
         for row, text in zip(rows.tolist(), cell_texts(cells.take(rows)) if len(rows) else (), strict=True):
             invalid.quote(row, text)
         return column
-    if f.kind == "text":
+    if f.kind == "typed" and source in chunk.originals and not (is_number and is_text(cells.type)):
+        cells = chunk.originals[source]()
+    elif f.kind == "text" and f.sql_type is not None:  # SQL compares texts as they are
+        cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else cells
+    elif f.kind == "text":
         is_name = f.name == plan.key or f.name in plan.not_empty or f.name in plan.labels
         where = f.name if source == f.name else f"{f.name} (column {source})"
         parts = [to_texts(p, plan.nulls, invalid, where, f"{f.name}={source}") if _is_wrapped(p) else p for p in parts]
@@ -153,11 +158,11 @@ def _convert_cells(chunk: Chunk, f: EventField, plan: ImportPlan, times: TimeRul
         for part in parts if is_name else ():
             _mark_shortened_numbers(part, invalid, f.name)
         cells = _join_texts(parts, invalid, f.name) if len(parts) > 1 else parts[0]
-    elif f.kind in ("number", "integer"):
+    elif is_number:
         cells = _plain(cells, plan, invalid, f.name)
     elif f.kind in ("texts", "numbers") and is_text(cells.type):
         cells = lists_in_texts(to_utf8(cells, invalid, f.name), source)
-    return convert_column(cells, f, times, plan.nulls, invalid, source)
+    return convert_field(cells, f, times, plan.nulls, invalid, source)
 
 
 def _is_wrapped(cells: pa.Array) -> bool:
@@ -376,7 +381,8 @@ class EventEncoder:
         """Return the events of a chunk. If one event of a line is invalid, the whole line is rejected."""
         built = build_events(chunk, self.plan)
         columns = self._privacy.apply(built.columns, self.plan.fields)
-        keys = as_key_text(columns[self.plan.key])
+        columns = columns if self.plan.table is None else self.plan.table.split_time(columns)
+        keys = self.record_keys(columns)
         values = self._encoder.encode(columns)
         reasons = self._rejected_rows(built, keys, values, columns)
         rejected, dropped = list(built.rejected), built.dropped
@@ -398,6 +404,10 @@ class EventEncoder:
             keys, values, columns, rejected, built.lines, built.empty, built.nulls, chunk.position, built, dropped
         )
 
+    def record_keys(self, columns: Mapping[str, Column]) -> Spans:
+        """Return the record keys of encoded events."""
+        return as_key_text(columns[self.plan.key]) if self.plan.table is None else self.plan.table.record_keys(columns)
+
     def _with_time(self, reason: str, built: EventRows, row: int) -> str:
         """Add the time of a row to a reason that is about it."""
         for f in self.plan.fields:
@@ -415,6 +425,8 @@ class EventEncoder:
         """Return the rows of the chunk whose events Kafka or the worker would reject, with the first reason of each."""
         large = np.flatnonzero(values.length + np.maximum(keys.length, 0) > MAX_EVENT_BYTES)
         found = [(i, f"larger than {MAX_EVENT_BYTES} bytes when encoded") for i in large.tolist()]
+        for name, is_missing in () if self.plan.table is None else self.plan.table.find_missing(columns):
+            found += [(i, f"{name}: missing") for i in np.flatnonzero(is_missing).tolist()]
         if self._check is not None:
             found += self._check.rejections(keys, values, columns)
         reasons: dict[int, str] = {}

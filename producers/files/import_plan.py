@@ -7,8 +7,10 @@ from difflib import get_close_matches
 
 import pyarrow as pa
 
+from fluvial.avro.tables import TableRules
 from fluvial.columnar.columns import double_lists, string_lists
 from fluvial.columnar.records import Column
+from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.units import shared_unit, units_in_cells
@@ -16,7 +18,6 @@ from fluvial.producers.convert.values import (
     DEFAULT_NULLS,
     FLAGGED_NUMBER,
     DecimalSeparator,
-    convert_column,
     is_measure,
     similar_to_number,
 )
@@ -59,7 +60,7 @@ class ImportPlan:
     columns of one row. If a file lacks a column of ``columns``, the field has its default there. ``notes`` tell the user
     what is omitted. ``joined`` has the fields whose texts are in several columns, such as date and time. ``units``
     are those of the measures by metric, or that of the field value. ``labels`` are further text fields by which events are
-    grouped or identified.
+    grouped or identified. ``table`` has the rules of a SQL table.
     """
 
     fields: tuple[EventField, ...]
@@ -78,6 +79,7 @@ class ImportPlan:
     drop_flags: bool = False
     repair_text: bool = False
     labels: frozenset[str] = frozenset()
+    table: TableRules | None = None
 
     def with_labels(self, labels: frozenset[str]) -> "ImportPlan":
         """Return the plan with its ``labels``. All other texts are content, which is empty where a line has none."""
@@ -228,7 +230,7 @@ def default_column(f: EventField) -> Column:
     if f.kind == "numbers":
         return double_lists([list(f.default or ())])
     null = pa.array([None if f.default is None else str(f.default) if f.kind == "text" else f.default])
-    return convert_column(
+    return convert_field(
         null, f, TimeRules(epoch_unit="ms" if f.per_second == 1_000 else "us"), (), InvalidRows(1), f.name
     )
 
@@ -354,7 +356,7 @@ def _constant(f: EventField, text: str, request: ImportRequest) -> Column:
     if f.kind == "texts":
         return string_lists([items])
     cell = pa.array([items] if f.kind == "numbers" else [text], pa.list_(pa.string()) if f.kind == "numbers" else None)
-    column = convert_column(cell, f, request.times, (), invalid, f.name)
+    column = convert_field(cell, f, request.times, (), invalid, f.name)
     if invalid.bad_rows().size:
         raise ImportFileError(f"--constant {f.name}={text}: {invalid.reason(0)}", hint="correct the constant")
     return column

@@ -184,7 +184,7 @@ class Importer:
             return
         batches = self._order.batches()
         while (batch := await asyncio.to_thread(next, batches, None)) is not None:
-            keys = as_key_text(batch.columns[self._preparation.plan.key])
+            keys = self._preparation.record_keys(batch.columns)
             await self._publisher.publish(self._topic, keys, batch.values)
         await self._publisher.flush()
 

@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import date, time
 from decimal import Decimal
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -13,6 +14,7 @@ import pyarrow as pa
 
 from fluvial.producers.convert.units import unit_in_name
 from fluvial.producers.convert.values import is_quoted_number, mixed_array
+from fluvial.producers.convert.written_values import WrittenBytes, WrittenNumber
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.record_paths import (
     Record,
@@ -183,9 +185,17 @@ class RecordFile:
                 measures += _leaf_measures([leaves_of(value_at(r, steps)) for r in records], m)
             else:
                 measures.append(MeasureColumn(m.metric, _cells(records, steps)))
+        originals = {c: partial(_values, records, self._resolved.get(c, (c,))) for c in columns}
         lines = np.array(batch.lines, np.int64)
         return Chunk(
-            cells, measures, lines, batch.rejected, batch.raw, len(lines) + len(batch.rejected), batch.position
+            cells,
+            measures,
+            lines,
+            batch.rejected,
+            batch.raw,
+            len(lines) + len(batch.rejected),
+            batch.position,
+            originals,
         )
 
 
@@ -212,10 +222,14 @@ def _explode_batch(batch: RecordBatch, paths: Sequence[str]) -> RecordBatch:
 
 
 def _cells(records: Sequence[Record], steps: Steps) -> pa.Array:
+    return arrow_of(_values(records, steps))
+
+
+def _values(records: Sequence[Record], steps: Steps) -> list[Any]:
     if len(steps) == 1:
         (key,) = steps
-        return arrow_of([record.get(key) for record in records])
-    return arrow_of([value_at(record, steps) for record in records])
+        return [record.get(key) for record in records]
+    return [value_at(record, steps) for record in records]
 
 
 def arrow_of(values: list[Any]) -> pa.Array:
@@ -265,18 +279,11 @@ def batch_of_objects(
             case date() | time():
                 return value.isoformat()
             case Decimal():
-                return int(value) if value == value.to_integral_value() else float(value)
+                return int(value) if value == value.to_integral_value() else WrittenNumber(str(value))
             case bytes():
-                return _text_of_bytes(value)
+                return WrittenBytes(value)
         return str(value)
 
     records = [plain(record, "") for record in objects]
     lines = range(first_line, first_line + len(records))
     return RecordBatch(records, lines, lambda i: json.dumps(records[i], ensure_ascii=False), (), position)
-
-
-def _text_of_bytes(value: bytes) -> str:
-    try:
-        return value.decode()
-    except UnicodeDecodeError:
-        return value.hex()

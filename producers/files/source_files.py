@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import numpy as np
 import pyarrow as pa
@@ -70,7 +70,8 @@ class Chunk:
     ``columns`` has an array of n cells for each requested column that the file has; ``melted`` has n cells per measure.
     ``line`` has line numbers from 1 (row numbers in Parquet). ``rejected`` are lines that are not rows. ``raw(i)`` is
     the original text of row i. ``lines`` is the number of lines read, without blank ones; ``position`` is the number of
-    bytes read from the file so far.
+    bytes read from the file so far. ``originals`` returns the cells of a column of records as they were parsed: in an
+    array, all objects have the same keys, and integers among other numbers are doubles.
     """
 
     columns: Mapping[str, pa.Array]
@@ -80,6 +81,7 @@ class Chunk:
     raw: Callable[[int], str]
     lines: int
     position: int
+    originals: Mapping[str, Callable[[], list[Any]]] = field(default_factory=dict)
 
     def __len__(self) -> int:
         return len(self.line)

@@ -18,6 +18,7 @@ from starlette.responses import Response
 
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import FluvialError
+from fluvial.producers.convert.written_values import parse_float
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,
     SMALL_BATCH_EVENTS,
@@ -220,7 +221,7 @@ def _lines(body: bytes) -> list[Any]:
 
 def _load_json(text: bytes) -> Any:
     try:
-        return json.loads(text, parse_constant=_reject_constant)
+        return json.loads(text, parse_float=parse_float, parse_constant=_reject_constant)
     except RecursionError:
         return UnparsedEvent("not JSON: nested too deep")
     except ValueError as e:
@@ -231,7 +232,7 @@ def _reject_constant(name: str) -> Any:
     raise ValueError(f"{name} is not JSON")
 
 
-_scan = json.JSONDecoder(parse_constant=_reject_constant).raw_decode
+_scan = json.JSONDecoder(parse_float=parse_float, parse_constant=_reject_constant).raw_decode
 
 
 def _parse_cloud_events(body: bytes) -> ParsedBody:

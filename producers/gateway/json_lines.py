@@ -12,6 +12,7 @@ import pyarrow as pa
 from fluvial.columnar.arrow import spans_to_binary
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.convert.values import fill_nulls
 from fluvial.producers.event_topics import EventField, Kind
@@ -28,6 +29,7 @@ _TYPES: dict[Kind, int] = {
     "time": LONG | TEXT,
     "texts": LIST | TEXT << ITEM_SHIFT,
     "numbers": LIST | (LONG | DOUBLE) << ITEM_SHIFT,
+    "typed": TEXT,
     "unsupported": 0,
 }
 _TIME_RULES = TimeRules()
@@ -43,7 +45,7 @@ class JsonLinesReader:
     def __init__(self, fields: Sequence[EventField]) -> None:
         self._fields = fields
         self._names = spans_from_strings([field.name for field in fields])
-        self._types = np.array([_TYPES[field.kind] for field in fields], np.int64)
+        self._types = np.array(list(map(_accepted_types, fields)), np.int64)
         self._has_lists = bool((self._types & LIST).any())
 
     def read(self, body: bytes) -> tuple[dict[str, Column], InvalidRows] | None:
@@ -82,6 +84,10 @@ class JsonLinesReader:
         )
 
 
+def _accepted_types(field: EventField) -> int:
+    return TEXT | LONG | DOUBLE if field.sql_type is not None and field.sql_type.is_decimal else _TYPES[field.kind]
+
+
 def _is_utf8(body: bytes) -> bool:
     try:
         return body.isascii() or bool(body.decode())
@@ -90,6 +96,8 @@ def _is_utf8(body: bytes) -> bool:
 
 
 def _to_column(field: EventField, values: Spans, longs: I64, items: Spans, invalid: InvalidRows) -> Column:
+    if field.sql_type is not None and (field.kind in ("typed", "time") or field.sql_type.name == "FLOAT"):
+        return convert_field(spans_to_binary(values, pa.string()), field, _TIME_RULES, (), invalid, field.name)
     match field.kind:
         case "text":
             if field.symbols and not set(values.tolist()) <= {None, *map(str.encode, field.symbols)}:

@@ -6,6 +6,7 @@ those with an unknown writer schema wait for the registry.
 
 import asyncio
 import json
+import re
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
@@ -22,6 +23,8 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
+from fluvial.avro.sql_types import RECORD_TIME
+from fluvial.avro.tables import TableRules
 from fluvial.columnar.records import (
     EARLIEST_MS,
     I64,
@@ -43,8 +46,8 @@ from fluvial.producers.convert.privacy import (
     check_private_fields,
     topic_privacy_rules,
 )
+from fluvial.producers.convert.sql_columns import NOT_FINITE, convert_field
 from fluvial.producers.convert.times import NO_ZONE, TimeRules
-from fluvial.producers.convert.values import convert_column
 from fluvial.producers.event_topics import EventField, EventTopic, event_fields, event_topic
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.json_lines import JsonLinesReader
@@ -174,6 +177,7 @@ class EventValidator:
     ) -> None:
         self.topic = topic
         self._privacy = privacy
+        self.table = TableRules.of(schema)
         self.schema_id = encoder.schema_id
         self.fields = event_fields(schema)
         self.event = f"{schema.get('namespace', '')}.{schema['name']}".removeprefix(".")
@@ -242,13 +246,14 @@ class EventValidator:
         """Validate n events that are given as columns of the topic's schema."""
         n = len(columns[self.key])
         invalid = invalid or InvalidRows(n)
+        columns = columns if self.table is None else self.table.split_time(columns)
         self._check(columns, invalid, now_ms, prefix)
         rows = invalid.good.nonzero()[0]
         if len(rows) < n:
             columns = take_columns(columns, rows)
         columns = self._privacy.apply(with_normal_hashtags(columns), self.fields)
         keys = self._record_keys(columns)
-        return self._reject_oversized(keys, self._encoder.encode(columns), _rejected_events(invalid), rows)
+        return self._reject_oversized(keys, self._encoder.encode(columns), rejected_events(invalid), rows)
 
     def from_framed(self, values: Spans, now_ms: int, *, prefix: str = "") -> ValidatedBatch:
         """Validate n events in Confluent framing, with any writer schema.
@@ -270,16 +275,16 @@ class EventValidator:
         if not self._keeps_payloads(events.columns):
             return self.from_columns(events.columns, now_ms, invalid, prefix=prefix)
         self._check(events.columns, invalid, now_ms, prefix)
-        rows, keys = invalid.good.nonzero()[0], as_key_text(events.columns[self.key])
+        rows, keys = invalid.good.nonzero()[0], self._record_keys(events.columns)
         if len(rows) < n:
             keys, values = keys.take(rows), values.take(rows)
-        return self._reject_oversized(keys, values, _rejected_events(invalid), rows)
+        return self._reject_oversized(keys, values, rejected_events(invalid), rows)
 
     def _keeps_payloads(self, columns: Mapping[str, Column]) -> bool:
         return not self._privacy.changes and with_normal_hashtags(columns) is columns
 
     def _record_keys(self, columns: Mapping[str, Column]) -> Spans:
-        return as_key_text(columns[self.key])
+        return as_key_text(columns[self.key]) if self.table is None else self.table.record_keys(columns)
 
     def _check(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int, prefix: str) -> None:
         for name in self._not_empty:
@@ -288,12 +293,16 @@ class EventValidator:
                 invalid.mark(column.length == 0, f"{name}: empty")
                 invalid.mark(column.length < 0, f"{name}: missing")
                 invalid.mark(column.length > MAX_KEY_BYTES, f"{name}: more than {MAX_KEY_BYTES:,} bytes")
-        for name, column in columns.items():
-            if isinstance(column, Doubles):
-                invalid.mark(column.valid & ~np.isfinite(column.values), f"{name}: not a finite number")
-        self._check_times(columns, invalid, now_ms)
+        if self.table is not None:
+            check_table_rows(self.table, columns, invalid)
+        else:
+            for name, column in columns.items():
+                if isinstance(column, Doubles):
+                    invalid.mark(column.valid & ~np.isfinite(column.values), f"{name}: not a finite number")
+        if self.time_field != RECORD_TIME:
+            self._check_times(columns, invalid, now_ms)
         if prefix:
-            keys = as_key_text(columns[self.key])
+            keys = as_key_text(columns[self.key]) if self.table is None else self.table.record_keys(columns)
             invalid.mark(~_starts_with(keys, prefix.encode()), f"{self.key}: this API key may only publish {prefix}…")
 
     def _check_times(self, columns: Mapping[str, Column], invalid: InvalidRows, now_ms: int) -> None:
@@ -321,6 +330,15 @@ class UnparsedEvent:
     reason: str
 
 
+def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: InvalidRows) -> None:
+    """Mark the rows of a SQL table that lack a value, or whose record key is too long."""
+    for name, is_missing in table.find_missing(columns):
+        invalid.mark(is_missing, f"{name}: missing")
+    for name in table.record_key:
+        if isinstance(column := columns[name], Spans):
+            invalid.mark(column.length > MAX_KEY_BYTES, f"{name}: more than {MAX_KEY_BYTES:,} bytes")
+
+
 def frame_events(schema_id: int, events: Sequence[bytes]) -> Spans:
     """Return Avro data in Confluent framing."""
     head = b"\0" + schema_id.to_bytes(4, "big")
@@ -344,7 +362,8 @@ def _starts_with(keys: Spans, prefix: bytes) -> Mask:
     return fits
 
 
-def _rejected_events(invalid: InvalidRows) -> list[RejectedEvent]:
+def rejected_events(invalid: InvalidRows) -> list[RejectedEvent]:
+    """Return the invalid rows of a batch with their reasons."""
     return [
         RejectedEvent(i, "invalid", invalid.reason(i).replace(NO_ZONE, "a time without a zone"))
         for i in invalid.bad_rows().tolist()
@@ -378,6 +397,12 @@ def column_from_json(cells: list[Any], field: EventField, invalid: InvalidRows) 
 
 
 def _to_column(cells: list[Any], field: EventField, rules: TimeRules, invalid: InvalidRows) -> Column:
+    if field.kind == "typed":
+        return convert_field(cells, field, rules, (), invalid, field.name)
+    if field.kind == "number" and field.sql_type is not None:  # JSON has these only as texts
+        cells = [
+            float(cell) if isinstance(cell, str) and re.match(NOT_FINITE, cell, re.ASCII) else cell for cell in cells
+        ]
     if field.is_boolean:
         cells = [int(cell) if isinstance(cell, bool | np.bool_) else cell for cell in cells]
     try:
@@ -389,7 +414,7 @@ def _to_column(cells: list[Any], field: EventField, rules: TimeRules, invalid: I
     if array is None or mixed or not _fits(array.type, field):
         array, wrong = _converted(cells, field)
         invalid.mark(wrong, f"{field.name}: not {TYPE_NAMES[field.kind]}")
-    return convert_column(array, field, rules, (), invalid, field.name)
+    return convert_field(array, field, rules, (), invalid, field.name)
 
 
 def _fits(kind: pa.DataType, field: EventField) -> bool:

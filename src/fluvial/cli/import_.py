@@ -185,8 +185,6 @@ def import_(
     warn_without_effect({"--no-backfill": not backfill}, "because workers repair the windows of late events")
     settings = load_settings()
     catalog = load_catalog(settings)
-    into = event_topic(catalog, topic, event, key)
-    completing = completing_pipelines(catalog, into) if complete else ()
     request = ImportRequest(
         columns=parse_pairs("--map", maps or ()),
         constants=parse_pairs("--constant", constants or ()),
@@ -213,6 +211,17 @@ def import_(
         time_columns,
         sensor_columns=sensor_columns,
     )
+    try:
+        into = event_topic(catalog, topic, event, key)
+    except ImportFileError as e:
+        # A name with dots is more likely a misspelt topic than a new table.
+        if event is None and topic.isidentifier() and catalog.kafka.topic(topic) not in catalog.event_topics:
+            from fluvial.producers.files.suggest.tables import suggest_table
+
+            sources = open_sources(input_files(files, member), options)
+            e.hint += suggest_table(topic, sources, request)
+        raise
+    completing = completing_pipelines(catalog, into) if complete else ()
     inputs = input_files(files, member)
     sources = open_sources(inputs, options)
     print_findings(sources)
@@ -332,10 +341,10 @@ def _print_events(files: Sequence["FileSummary"], into: "EventTopic") -> None:
 
 
 def _print_dry_run(summary: "ImportSummary", into: "EventTopic", keys: Path) -> None:
+    from fluvial.avro.schema import times_per_second
     from fluvial.cli.import_view import series_lines
-    from fluvial.producers.event_topics import event_fields
 
-    per_second = next((f.per_second for f in event_fields(into.schema) if f.name == into.event_time), 1_000)
+    _, per_second = times_per_second(into.schema).get(into.event_time, ((), 1_000))
     for f in summary.files:
         typer.echo(f"{f.path}: {_summary_line(f)}")
         if f.reasons.total() > len(f.first_rejected):

@@ -1,10 +1,12 @@
 """The output of ``fluvial import``: sample events, series and suggested commands."""
 
+import json
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from fluvial.avro.sql_arrow import sql_array
 from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.output.text_tables import aligned_lines
 from fluvial.plan.plans import event_topics_of
@@ -73,6 +75,10 @@ def format_events(built: EventRows, schema: Mapping[str, Any], events: int) -> l
 def _cell(column: Column, field: EventField, row: int) -> str:
     text: str
     match column:
+        case _ if field.kind == "typed" and field.sql_type is not None:
+            typed = sql_array(column, field.sql_type)[row].as_py(maps_as_pydicts="lossy")
+            is_json = typed is None or field.sql_type.members
+            text = json.dumps(typed, ensure_ascii=False, default=str) if is_json else str(typed)
         case Spans():
             value = column.bytes_at(row)
             text = "null" if value is None else value.decode(errors="replace")

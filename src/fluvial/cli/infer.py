@@ -23,6 +23,7 @@ def infer(
     timezone: Annotated[
         str | None, typer.Option(metavar="ZONE", help="The zone of times that have none, e.g. Europe/Berlin.")
     ] = None,
+    sql: Annotated[bool, typer.Option("--sql", help="Print a CREATE TABLE and a view instead of Python.")] = False,
 ) -> None:
     """Suggest a declaration for another system's topic.
 
@@ -35,7 +36,7 @@ def infer(
 
     from fluvial.avro.registry import Registry
     from fluvial.producers.external.conversion import record_format
-    from fluvial.producers.external.inference import suggest
+    from fluvial.producers.external.inference import CHANGES_NOTE, suggest
     from fluvial.producers.external.sampling import detect_format, read_cleanup_policy, read_sample
 
     settings = settings_for({})
@@ -44,20 +45,42 @@ def infer(
     with Registry(settings.registry) as registry:
         name = detect_format(topic, batches, registry.schema_type)
         suggestion = suggest(topic, name, record_format(name, registry), batches, timezone, cleanup_policy)
-    typer.echo(declaration_text(suggestion), nl=False)
+    typer.echo(sql_text(suggestion) if sql else declaration_text(suggestion), nl=False)
     typer.echo(f"note: {topic} seems to have {suggestion.kind.description}, as {name}", err=True)
     for note in suggestion.notes:
-        typer.echo(f"note: {note}", err=True)
+        if not sql or note != CHANGES_NOTE:
+            typer.echo(f"note: {note}", err=True)
+
+
+def sql_text(suggestion: "Suggestion") -> str:
+    """Return a SQL file that declares a suggestion, and one view."""
+    from fluvial.producers.table_text import format_name, format_table
+
+    name = _table_name(suggestion)
+    # The topic of a table has its name, so that must differ from the source's.
+    table = suggestion.as_table(f"{name}_copy")
+    columns = [format_name(suggestion.group)] if suggestion.group else []
+    if table.time:
+        columns.append(f"time_bucket(INTERVAL 1 HOUR, {format_name(table.time)}) AS window_start")
+    columns.append("count(*) AS row_count")
+    if suggestion.total:
+        columns.append(f"sum({format_name(suggestion.total)}) AS total_{suggestion.total}")
+    lines = [format_table(table)]
+    if suggestion.kind.has_changes and not table.primary_key:
+        lines.append(f"-- {_describe_changes(suggestion)}")
+    lines.append(f"CREATE MATERIALIZED VIEW {name}_{'hour' if table.time else 'count'} AS")
+    lines.append(f"SELECT {', '.join(columns)}\nFROM {table.name} GROUP BY ALL;\n")
+    return "\n".join(lines)
 
 
 def declaration_text(suggestion: "Suggestion") -> str:
     """Return a Python file that declares a suggestion, and one pipeline."""
     topic, source, total = suggestion.topic, suggestion.topic.source, suggestion.total
     assert source is not None
-    table = re.sub(r"\W", "_", source.topic).lower().lstrip("_0123456789")[:40] or "events"
+    table = _table_name(suggestion)
     paths = [f"            {_literal(name)}: {_literal(path)}," for name, path in source.fields.items()]
     aggregates = '"count": Count()' + (f', "total": Sum({_literal(total)})' if total else "")
-    warning = f"# The topic has {suggestion.kind.description}: each change is an event, so sums count a row repeatedly."
+    warning = f"# {_describe_changes(suggestion)}"
     lines = [
         "from datetime import timedelta",
         "",
@@ -93,6 +116,15 @@ def declaration_text(suggestion: "Suggestion") -> str:
         "DECLARATION = Declaration(PER_HOUR, schemas=SCHEMA)",
     ]
     return "\n".join(lines) + "\n"
+
+
+def _table_name(suggestion: "Suggestion") -> str:
+    assert suggestion.topic.source is not None
+    return re.sub(r"\W", "_", suggestion.topic.source.topic).lower().lstrip("_0123456789")[:40] or "events"
+
+
+def _describe_changes(suggestion: "Suggestion") -> str:
+    return f"The topic has {suggestion.kind.description}: each change is an event, so sums count a row repeatedly."
 
 
 def _literal(value: Any) -> str:

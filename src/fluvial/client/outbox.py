@@ -5,6 +5,7 @@ A reserve file next to it makes sure that acknowledged events can be deleted eve
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import secrets
@@ -12,8 +13,11 @@ import sqlite3
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from datetime import date, time
+from decimal import Decimal
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
+from uuid import UUID
 
 from ..errors import FluvialError
 
@@ -253,13 +257,24 @@ class Outbox:
 
 def _json(event: Mapping[str, Any]) -> str:
     try:
-        text = json.dumps(event, ensure_ascii=False, allow_nan=False)
+        text = json.dumps(event, ensure_ascii=False, allow_nan=False, default=_as_text)
         text.encode()
     except RecursionError:
         raise ValueError("nested too deeply") from None
     except UnicodeEncodeError:
         raise ValueError("a text contains a lone surrogate") from None
     return text
+
+
+def _as_text(value: object) -> str:
+    """Return a value that JSON lacks in the form that the gateway takes."""
+    if isinstance(value, (date, time)):
+        return value.isoformat()
+    if isinstance(value, (Decimal, UUID)):
+        return str(value)
+    if isinstance(value, bytes):
+        return base64.b64encode(value).decode()
+    raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
 
 
 class BufferFile:

@@ -8,13 +8,23 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import I64, Column, Longs, Spans
+from fluvial.avro.encoder import Encoder
+from fluvial.avro.sql_types import RECORD_TIME
+from fluvial.avro.tables import TableRules
+from fluvial.columnar.columns import values_of
+from fluvial.columnar.records import I64, Column, Spans
 from fluvial.errors import FluvialError
+from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
-from fluvial.producers.convert.values import convert_column
-from fluvial.producers.event_topics import EventField
+from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, column_from_json
+from fluvial.producers.gateway.validation import (
+    EventValidator,
+    RejectedEvent,
+    check_table_rows,
+    column_from_json,
+    rejected_events,
+)
 
 SHOWN_REASONS = 3
 
@@ -62,27 +72,53 @@ def encode_events(events: EventData, validator: EventValidator, now_ms: int) -> 
     Raises:
         InvalidEventsError: one of them is invalid.
     """
+    columns, invalid = _read_events(events, validator.topic, validator.event, validator.fields)
+    columns = columns if validator.table is None else validator.table.split_time(columns)
+    batch = validator.from_columns(columns, now_ms, invalid)
+    _refuse_invalid(batch.rejected, len(invalid.good), validator.topic)
+    if validator.time_field == RECORD_TIME:
+        return EventRecords(batch.keys, batch.values, np.full(batch.accepted, now_ms))
+    return EventRecords(batch.keys, batch.values, values_of(columns, validator.time_field))
+
+
+def encode_table_rows(rows: EventData, schema: Mapping[str, Any], schema_id: int) -> EventRecords:
+    """Return the records of a SQL table's rows, without comparing them with a clock. Those of a changing table have time 0.
+
+    Raises:
+        InvalidEventsError: one of them is invalid.
+    """
+    table = TableRules.of(schema)
+    assert table is not None
+    columns, invalid = _read_events(rows, schema["name"], schema["name"], event_fields(schema))
+    columns = table.split_time(columns)
+    check_table_rows(table, columns, invalid)
+    _refuse_invalid(rejected_events(invalid), len(invalid.good), schema["name"])
+    values = Encoder(schema, schema_id).encode(columns)
+    times = values_of(columns, table.time) if table.time else np.zeros(len(values), np.int64)
+    return EventRecords(table.record_keys(columns), values, times)
+
+
+def _read_events(
+    events: EventData, topic: str, event: str, fields: Sequence[EventField]
+) -> tuple[dict[str, Column], InvalidRows]:
     if isinstance(events, ArrowData):
-        columns, invalid = read_table(pa.table(events), validator.event, validator.fields)
-    elif isinstance(events, Mapping | str | bytes) or not isinstance(events, Iterable):
+        return read_table(pa.table(events), event, fields)
+    if isinstance(events, Mapping | str | bytes) or not isinstance(events, Iterable):
         raise InvalidEventsError(
-            f"the events for {validator.topic} are a {type(events).__name__}",
+            f"the events for {topic} are a {type(events).__name__}",
             hint="give a list of dicts, such as [event], or a table",
         )
-    else:
-        columns, invalid = _read_objects(list(events), validator)
-    batch = validator.from_columns(columns, now_ms, invalid)
-    if batch.rejected:
-        reasons = "; ".join(f"event {event.index}: {event.reason}" for event in batch.rejected[:SHOWN_REASONS])
-        total = batch.accepted + len(batch.rejected)
+    return _read_objects(list(events), fields)
+
+
+def _refuse_invalid(rejected: Sequence[RejectedEvent], total: int, topic: str) -> None:
+    if rejected:
+        reasons = "; ".join(f"event {event.index}: {event.reason}" for event in rejected[:SHOWN_REASONS])
         raise InvalidEventsError(
-            f"{len(batch.rejected):,} of {total:,} events for {validator.topic} are invalid ({reasons})",
+            f"{len(rejected):,} of {total:,} events for {topic} are invalid ({reasons})",
             hint="nothing was published: correct or remove those in the error's `rejected`",
-            rejected=batch.rejected,
+            rejected=rejected,
         )
-    times = columns[validator.time_field]
-    assert isinstance(times, Longs)
-    return EventRecords(batch.keys, batch.values, times.values)
 
 
 def read_table(table: pa.Table, event: str, fields: Sequence[EventField]) -> tuple[dict[str, Column], InvalidRows]:
@@ -100,12 +136,12 @@ def read_table(table: pa.Table, event: str, fields: Sequence[EventField]) -> tup
     invalid, columns = InvalidRows(len(table)), {}
     for field in fields:
         array = table[field.name].combine_chunks() if field.name in table.column_names else pa.nulls(len(table))
-        columns[field.name] = convert_column(array, field, TimeRules(), (), invalid, field.name)
+        columns[field.name] = convert_field(array, field, TimeRules(), (), invalid, field.name)
     return columns, invalid
 
 
-def _read_objects(events: list[Any], validator: EventValidator) -> tuple[dict[str, Column], InvalidRows]:
-    invalid, names = InvalidRows(len(events)), {field.name for field in validator.fields}
+def _read_objects(events: list[Any], fields: Sequence[EventField]) -> tuple[dict[str, Column], InvalidRows]:
+    invalid, names = InvalidRows(len(events)), {field.name for field in fields}
     for index, event in enumerate(events):
         if not isinstance(event, Mapping):
             invalid.mark_row(index, f"a {type(event).__name__}, not a dict")
@@ -114,7 +150,7 @@ def _read_objects(events: list[Any], validator: EventValidator) -> tuple[dict[st
             invalid.mark_row(index, f"unknown field {', '.join(sorted(map(str, event.keys() - names)))}")
     columns = {
         field.name: column_from_json(_as_json([event.get(field.name) for event in events], field), field, invalid)
-        for field in validator.fields
+        for field in fields
     }
     return columns, invalid
 

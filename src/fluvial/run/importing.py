@@ -10,15 +10,15 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
-from fluvial.errors import FluvialError, PipelineError
+from fluvial.avro.tables import TableRules
+from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import EventTopic, event_fields
 from fluvial.producers.files.checks import DataCheck, check_beginnings, check_ordered_files
@@ -74,7 +74,9 @@ class ImportSummary:
 
 def import_plan(into: EventTopic, request: ImportRequest, sources: Sequence[SourceFile]) -> ImportPlan:
     """Validate a request against the topic's event and the files; see `plan_import`."""
-    return plan_import(request, event_fields(into.schema), into.key, into.not_empty, sources).with_labels(into.labels)
+    plan = plan_import(request, event_fields(into.schema), into.key, into.not_empty, sources)
+    table = TableRules.of(into.schema)
+    return plan.with_labels(into.labels) if table is None else replace(plan, table=table)
 
 
 def rejected_path(file: InputFile, directory: Path | None) -> Path:
@@ -184,7 +186,11 @@ async def dry_run(
     in_order = _check_if_ordered(into, plan, sources, completing)
     series = SeriesCounter(into.key, into.event_time)
     check = DataCheck(sources, plan) if in_order is None else None
-    files = [dry_run_file(source, preparation, report, series, check, event_notes) for source in sources]
+    has_series = plan.table is None or catalog.event_topics[into.topic].key is not None
+    files = [
+        dry_run_file(source, preparation, report, series if has_series else None, check, event_notes)
+        for source in sources
+    ]
     shared = check.finish() if check else in_order
     notes = [*(shared.notes if shared else ()), *event_notes.finish()]
     return ImportSummary(files, 0, time.monotonic() - started, privacy.pseudonyms, series.result(), notes)
@@ -219,12 +225,15 @@ def _accepts_connections(kafka: KafkaSettings) -> bool:
     return False
 
 
-def _worker_check(settings: Settings, catalog: Catalog, topic: str, clock_ms: Callable[[], int]) -> ImportCheck:
-    """Return the check of a topic: with the pipelines of `worker.pipelines`, or with all if none reads it."""
-    for pipelines in (catalog.select(settings.worker.pipelines), catalog.pipelines):
-        plans = plan_topics(pipelines)
+def _worker_check(settings: Settings, catalog: Catalog, topic: str, clock_ms: Callable[[], int]) -> ImportCheck | None:
+    """Return the check of a topic: with the pipelines of `worker.pipelines`, or with all if none reads it.
+
+    None: it is a table that no view reads yet.
+    """
+    for names in (settings.worker.pipelines, ""):
+        plans = catalog.plans(names)
         if topic in plans:
             return ImportCheck(
                 plans[topic], max_ahead_ms=int(settings.worker.max_ahead_seconds * 1000), clock_ms=clock_ms
             )
-    raise PipelineError(f"no pipeline reads {topic}", hint="declare a pipeline with this source")
+    return None

@@ -111,6 +111,8 @@ def _check_changing_table(table: SqlTable, options: Mapping[str, Option]) -> Non
 
 def _choose_record_key(table: SqlTable) -> str | None:
     """Return a column that brings all versions of a row, or all repetitions of an event, into one partition."""
+    if len(table.primary_key) > 1:  # the record key then has all its columns, which a tombstone needs
+        return None
     types = {column.name: column.type for column in table.columns}
     names = table.primary_key or table.identity_columns
     candidates = [*(name for name in names if re.fullmatch(_KEY_TYPES, types[name])), *table.primary_key]

@@ -1,0 +1,167 @@
+"""Arrow arrays and Python values → the columns of SQL tables. Values that do not fit are marked row by row."""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC
+from decimal import Decimal
+from itertools import pairwise
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.avro.sql_types import SqlType
+from fluvial.avro.sql_values import column_of, find_misfits, member_values, stored_values
+from fluvial.columnar.columns import take_or_null
+from fluvial.columnar.records import Column, Doubles
+from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, store_scalar
+from fluvial.producers.convert.times import TimeRules
+from fluvial.producers.convert.values import (
+    MIXED,
+    bytes_of,
+    coded_null,
+    convert_column,
+    decoded_array,
+    fill_nulls,
+    mark_lists,
+    mask_of,
+    mixed_values,
+    to_doubles,
+    to_utf8,
+)
+from fluvial.producers.convert.written_values import parse_float
+from fluvial.producers.event_topics import EventField, sql_field
+from fluvial.producers.files.rejections import InvalidRows
+
+NOT_FINITE = r"(?i)^[+-]?(nan|inf|infinity)$"
+
+
+def convert_field(
+    cells: pa.Array | list[Any],
+    field: EventField,
+    rules: TimeRules,
+    nulls: Sequence[str],
+    invalid: InvalidRows,
+    name: str,
+) -> Column:
+    """Return cells as the column of any field; see `convert_column`. Only SQL columns take a list of Python values."""
+    if field.sql_type is None:
+        return convert_column(cells, field, rules, nulls, invalid, name)
+    where = field.name if name == field.name else f"{field.name} (column {name})"
+    return fill_nulls(_Conversion(field.sql_type, rules, nulls, invalid, where).convert(cells), field, invalid, where)
+
+
+@dataclass(frozen=True, slots=True)
+class _Conversion:
+    """Converts the cells of one column, or the members of its values."""
+
+    sql_type: SqlType
+    rules: TimeRules
+    nulls: Sequence[str]
+    invalid: InvalidRows
+    where: str
+
+    def convert(self, cells: pa.Array | list[Any]) -> Column:
+        """Return the column. Values that do not fit are null in it."""
+        sql_type = self.sql_type
+        field = sql_field(self.where, sql_type)
+        if sql_type.members:
+            return column_of(self._store_nested(self._as_values(cells)), sql_type)
+        if field.kind == "typed":
+            column = column_of(self._apply(store_scalar, self._as_values(cells)), sql_type)
+        elif field.kind == "number":
+            column = self._convert_numbers(self._as_array(cells))
+        else:
+            rules = replace(self.rules, zone=UTC) if sql_type.name == "TIMESTAMP" else self.rules
+            column = convert_column(self._as_array(cells), field, rules, self.nulls, self.invalid, self.where)
+        is_misfit = find_misfits(column, sql_type)
+        self.invalid.mark(is_misfit, f"{self.where}: {describe_misfit(sql_type)}")
+        return take_or_null(column, np.where(is_misfit, -1, np.arange(len(column)))) if is_misfit.any() else column
+
+    def _as_array(self, cells: pa.Array | list[Any]) -> pa.Array:
+        if isinstance(cells, list):
+            return pa.array(self._apply(lambda value, _: as_text(value).encode(), cells), pa.large_binary())
+        # These would be rounded to doubles on their way to an integer.
+        is_wide = pa.types.is_decimal(cells.type) or cells.type == pa.uint64()
+        return (
+            self._as_array([None if n is None else f"{Decimal(n):f}" for n in cells.to_pylist()]) if is_wide else cells
+        )
+
+    def _as_values(self, cells: pa.Array | list[Any]) -> list[Any]:
+        if isinstance(cells, list):
+            values = cells
+        elif cells.type == MIXED and self.sql_type.name != "JSON":
+            values = mixed_values(cells)
+        else:
+            try:
+                values = cells.to_pylist(maps_as_pydicts="strict")
+            except (ValueError, OverflowError, KeyError):  # such as a date after the year 9999
+                values = self._apply(lambda cell, _: cell.as_py(maps_as_pydicts="strict"), list(cells))
+        if not self.nulls or self.sql_type.name in ("BLOB", "JSON"):
+            return values
+        codes = {*self.nulls, *map(str.encode, self.nulls)}
+        return [None if (value if isinstance(value, bytes) else str(value)) in codes else value for value in values]
+
+    def _apply(self, convert: Callable[[Any, SqlType], Any], values: Sequence[Any]) -> list[Any]:
+        results = []
+        for row, value in enumerate(values):
+            try:
+                results.append(None if value is None else convert(value, self.sql_type))
+            except (ValueError, TypeError, KeyError, ArithmeticError, RecursionError) as error:
+                results.append(None)
+                self.invalid.mark_row(row, f"{self.where}: {describe_misfit(self.sql_type, error)}")
+        return results
+
+    def _store_nested(self, values: Sequence[Any]) -> list[Any]:
+        containers = self._apply(_copy_container, values)
+        for name, member_type in self.sql_type.members:
+            items, offsets = member_values(containers, self.sql_type, name)
+            # The series are those of rows, not of items.
+            rules = replace(self.rules, series=None)
+            where = f"{self.where}.{name}" if name else f"{self.where}[]"
+            member = _Conversion(member_type, rules, (), InvalidRows(len(items)), where)
+            stored = stored_values(member.convert(items), member_type)
+            mark_lists(offsets, member.invalid, self.invalid)
+            for container, (begin, end) in zip(containers, pairwise(offsets.tolist()), strict=True):
+                if isinstance(container, list):
+                    container[:] = stored[begin:end]
+                elif container is not None:
+                    container.update(zip([name] if name else list(container), stored[begin:end], strict=True))
+        return containers
+
+    def _convert_numbers(self, cells: pa.Array) -> Doubles:
+        """Unlike the numbers of pipelines, these may be NaN or infinite."""
+        cells = decoded_array(cells)
+        is_special = np.zeros(len(cells), np.bool_)
+        if pa.types.is_floating(cells.type):
+            is_special = ~mask_of(pc.is_finite(cells).fill_null(True))
+        elif (bytes_of(cells) | 32 == ord("n")).any():
+            cells = to_utf8(cells, self.invalid, self.where)
+            is_special = mask_of(pc.match_substring_regex(cells, NOT_FINITE).fill_null(False))
+        finite_cells = pc.if_else(is_special, None, cells) if is_special.any() else cells
+        numbers = to_doubles(finite_cells, self.nulls, self.invalid, self.where)
+        if self.sql_type.name == "FLOAT":
+            with np.errstate(over="ignore"):
+                numbers.values[:] = numbers.values.astype(np.float32)
+            self.invalid.mark(np.isinf(numbers.values), f"{self.where}: too large for a FLOAT")
+        if is_special.any():
+            specials = pa.array(list(map(float, cells.filter(is_special).to_pylist())))
+            numbers.valid[is_special] = ~coded_null(specials, self.nulls)
+            numbers.values[is_special] = np.where(numbers.valid[is_special], specials, 0.0)
+        return numbers
+
+
+def _copy_container(value: Any, sql_type: SqlType) -> list[Any] | dict[str, Any]:
+    """Return a list, struct or map, which may be given as the text of its JSON."""
+    if isinstance(value, str | bytes):
+        value = json.loads(value, parse_float=parse_float)
+    if sql_type.carrier == "array" and isinstance(value, list | tuple | np.ndarray):
+        return list(value)
+    if sql_type.carrier == "array" or not isinstance(value, Mapping):
+        raise TypeError(type(value))
+    if sql_type.carrier == "record" and not value.keys() <= dict(sql_type.members).keys():
+        raise ValueError("an unknown member")
+    "".join(value).encode()  # keys are texts in Unicode
+    return dict(value)

@@ -1,0 +1,98 @@
+"""Single values of JSON or Python as the stored values of the SQL types that other events lack. Nothing is rounded."""
+
+import base64
+import json
+import re
+from collections.abc import Mapping
+from datetime import date, time
+from decimal import Context, Decimal, Inexact, InvalidOperation
+from typing import Any
+from uuid import UUID
+
+from fluvial.avro.sql_types import SqlType
+from fluvial.avro.sql_values import encode_integer
+from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenBytes, WrittenNumber
+
+_EPOCH_DAY = date(1970, 1, 1).toordinal()
+_EXACT = Context(prec=38, Emax=38, traps=[Inexact, InvalidOperation])
+# Spreadsheets and data frames store a date as its midnight.
+_MIDNIGHT = re.compile(r"[T ]00:00(:00(\.0+)?)?$")
+_EXAMPLES = {"DATE": " such as 2026-03-01", "TIME": " such as 13:30:00", "BLOB": " in Base64"}
+
+
+class RoundedNumberError(ValueError):
+    """A double has too many digits to tell which decimal number was meant."""
+
+
+def store_scalar(value: Any, sql_type: SqlType) -> Any:
+    """Return the stored value of a decimal, date, time of day, UUID, BLOB or JSON.
+
+    Raises:
+        ValueError, TypeError, ArithmeticError, RecursionError: it is none.
+    """
+    if sql_type.is_decimal:
+        return _store_decimal(value, sql_type.scale)
+    if sql_type.name == "BLOB":
+        data = value.data if isinstance(value, WrittenBytes) else value
+        return bytes(data) if isinstance(data, bytes | bytearray) else base64.b64decode(data, validate=True)
+    if sql_type.name == "JSON":
+        return (as_text(value) if isinstance(value, str | bytes) else _write_json(value)).encode()
+    text = as_text(value).strip()
+    if sql_type.name == "UUID":
+        return str(UUID(text))
+    if sql_type.name == "DATE":
+        return date.fromisoformat(_MIDNIGHT.sub("", text)).toordinal() - _EPOCH_DAY
+    clock = time.fromisoformat(text)
+    if clock.tzinfo is not None or ":" not in text:
+        raise ValueError(text)
+    return ((clock.hour * 60 + clock.minute) * 60 + clock.second) * 1_000_000 + clock.microsecond
+
+
+def describe_misfit(sql_type: SqlType, error: Exception | None = None) -> str:
+    """Return why a value is rejected."""
+    if isinstance(error, RoundedNumberError):
+        return (
+            f"a floating-point number of more than {EXACT_DIGITS} digits is no exact {sql_type.name} (give it as text)"
+        )
+    return f"not a valid {sql_type.name}{_EXAMPLES.get(sql_type.name, '')}"
+
+
+def as_text(value: Any) -> str:
+    """Return a single value as JSON writes it, without quotes.
+
+    Raises:
+        TypeError, ValueError: it has parts, or is bytes that are not UTF-8.
+    """
+    if isinstance(value, str):
+        return value
+    if isinstance(value, bytes):
+        return value.decode()
+    if isinstance(value, bool):
+        return json.dumps(value)
+    # The formats of external topics have further classes with these attributes.
+    if hasattr(value, "isoformat"):
+        return str(value.isoformat())
+    if hasattr(value, "text"):
+        return str(value.text)
+    if isinstance(value, Mapping | list | tuple):
+        raise TypeError(type(value))
+    return str(value)
+
+
+def _store_decimal(value: Any, scale: int) -> bytes:
+    number = Decimal(as_text(value))
+    is_double = isinstance(value, float) and not isinstance(value, WrittenNumber)
+    if is_double and max(len(number.normalize().as_tuple().digits), number.adjusted() + 1) > EXACT_DIGITS:
+        raise RoundedNumberError
+    return encode_integer(int(number.scaleb(scale, _EXACT).to_integral_exact(context=_EXACT)))
+
+
+def _write_json(value: Any) -> str:
+    """Unlike `json.dumps`, this keeps all digits of numbers."""
+    if isinstance(value, Mapping):
+        return "{" + ",".join(f"{_write_json(str(name))}:{_write_json(item)}" for name, item in value.items()) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ",".join(map(_write_json, value)) + "]"
+    if isinstance(value, WrittenNumber | Decimal):
+        return as_text(value)
+    return json.dumps(value, ensure_ascii=False, default=as_text)
