@@ -83,4 +83,6 @@ def rows_of(table, events):
     types = {column.name: column.type for column in table.columns}
     rows = events_to_arrow(table, events, np.flatnonzero(events.ok), workspace().schema_of(list(types), types))
     rows.validate(full=True)
-    return workspace().run("SELECT * FROM __input0", [rows], types).to_pylist(maps_as_pydicts="strict")
+    numbered = {f"c{number}": sql_type for number, sql_type in enumerate(types.values())}
+    rows = workspace().run("SELECT * FROM __input0", [rows.rename_columns(list(numbered))], numbered)
+    return rows.rename_columns(list(types)).to_pylist(maps_as_pydicts="strict")

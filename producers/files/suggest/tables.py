@@ -36,7 +36,8 @@ def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportReque
         columns[path] = SqlColumn(new_field_name(path, [column.name for column in columns.values()]), sql_type)
     complete = [path for path, cells in sample.cells.items() if len(sample.values(path)) == len(cells) > 0]
     labels = [path for path in complete if columns[path].type in ("VARCHAR", "BIGINT", "UUID")]
-    labels.sort(key=lambda path: (ID_WORDS.isdisjoint(split_words(path)), columns[path].type == "BIGINT"))
+    ids = [path for path in labels if ID_WORDS.intersection(split_words(path))]
+    labels = ids or [path for path in labels if columns[path].type != "BIGINT"]
     times = [path for kind in (TIMESTAMPTZ, "DATE") for path in complete if columns[path].type == kind]
     unique = next((path for path in labels[:1] if not sample.repeats(path)), None)
     table = SqlTable(name, name, ())

@@ -13,9 +13,22 @@ from fluvial.archive.reader import EVENTS, RESULTS
 from fluvial.archive.writer import RowFormat
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource
+from fluvial.avro.sql_arrow import table_arrays
+from fluvial.avro.tables import TableRules
 from fluvial.columnar.arrow import spans_to_binary
 from fluvial.columnar.arrow_columns import column_to_arrow
-from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Mask, RecordColumns, Spans, StringLists, take
+from fluvial.columnar.records import (
+    Column,
+    DoubleLists,
+    Doubles,
+    Longs,
+    Mask,
+    RecordColumns,
+    Spans,
+    StringLists,
+    take,
+    take_columns,
+)
 from fluvial.columnar.view_layout import DELETED
 from fluvial.query.plan import limited
 from fluvial.transport.deletions import blank_fields, is_deletion
@@ -55,10 +68,13 @@ def event_row_format(
     the conversion raises `RegistryUnavailableError`.
     """
     decoder = Decoder(schema, schemas)
+    table = TableRules.of(schema)
     nothing = np.zeros(0, np.int64)
     spans = Spans(np.zeros(0, np.uint8), nothing, nothing)
     columns = decoder.decode(RecordColumns("", 0, nothing, nothing, spans, spans, nothing, 0)).columns
     types = {f["name"]: field_type(f["type"], columns[f["name"]]) for f in schema["fields"]}
+    if table is not None:
+        types = {name: array.type for name, array in table_arrays(table, columns).items()}
     fields = [pa.field(column_name(name), kind) for name, kind in types.items()]
     is_view = schema.get("namespace") == VIEWS_NAMESPACE
     fields += [pa.field(DELETED, pa.bool_())] if is_view else []
@@ -80,10 +96,15 @@ def event_row_format(
             pa.array(records.timestamp[rows]).cast(made.field("timestamp").type),
             spans_to_binary(records.key.take(rows)),
         ]
-        columns = {
-            name: pc.if_else(present[name], field_array(take(events.columns[name], rows), kind), pa.scalar(None, kind))
-            for name, kind in types.items()
-        }
+        if table is not None:  # the decoder has set invalid rows to null
+            columns = table_arrays(table, take_columns(events.columns, rows))
+        else:
+            columns = {
+                name: pc.if_else(
+                    present[name], field_array(take(events.columns[name], rows), kind), pa.scalar(None, kind)
+                )
+                for name, kind in types.items()
+            }
         arrays += limited(columns, aggregates).values()
         arrays += [pa.array(is_deletion(records)[rows])] if is_view else []
         arrays.append(pa.array([why[i] for i in rows.tolist()], pa.string()))

@@ -78,6 +78,16 @@ class DecodeProgram:
         self._emit(kernel.END)
         return entry
 
+    def add_span_list(self) -> None:
+        """Append a program that reads an array of nullable strings or bytes into the first column of string lists."""
+
+        def read_item(branch: AvroType) -> None:
+            self._emit(kernel.ITEM_CONST_SPAN if branch.kind == "null" else kernel.ITEM_SPAN, 0, 0, -1)
+
+        item = AvroType("union", branches=(AvroType("null"), AvroType("bytes")))
+        self._loop(min_width(item), lambda: self._branches(item, read_item))
+        self._emit(kernel.END)
+
     def _emit(self, op: int, a: int = 0, b: int = 0, c: int = 0) -> int:
         at = len(self.code)
         if at - self._start > MAX_INSTRUCTIONS * kernel.WIDTH:

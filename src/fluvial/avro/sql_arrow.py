@@ -6,8 +6,17 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.avro.sql_types import MICROS, TIMESTAMPTZ, SqlType
-from fluvial.avro.sql_values import column_of, decimal_words, lower_uuids, member_values, stored_values
+from fluvial.avro.sql_types import MICROS, TIMESTAMPTZ, TOMBSTONE, SqlType, parse_sql_type
+from fluvial.avro.sql_values import (
+    column_of,
+    decimal_words,
+    has_span_items,
+    lower_uuids,
+    member_values,
+    split_lists,
+    stored_values,
+)
+from fluvial.avro.tables import TableRules
 from fluvial.columnar.arrow import spans_to_binary
 from fluvial.columnar.columns import read_only, values_of
 from fluvial.columnar.records import Column, DoubleLists, Longs, Mask, Spans, StringLists, is_null
@@ -27,6 +36,11 @@ def sql_array(column: Column, sql_type: SqlType) -> pa.Array:
         return pa.ListArray.from_arrays(column.offsets, sql_array(column.items, sql_type.item))
     if isinstance(column, DoubleLists):
         return pa.ListArray.from_arrays(column.offsets, column.items)
+    if isinstance(column, Spans) and has_span_items(sql_type):
+        lists = split_lists(column)
+        return pa.ListArray.from_arrays(
+            lists.offsets, sql_array(lists.items, sql_type.item), mask=pa.array(is_null(column))
+        )
     if sql_type.members:
         return _nested_array(stored_values(column, sql_type), sql_type)
     if isinstance(column, Spans) and sql_type.is_decimal:
@@ -42,6 +56,15 @@ def sql_array(column: Column, sql_type: SqlType) -> pa.Array:
     return _wrap(numbers, column.valid, _TIME_TYPES.get(sql_type.name, number_type))
 
 
+def table_arrays(table: TableRules, columns: Mapping[str, Column]) -> dict[str, pa.Array]:
+    """Return the decoded columns of a table; of a changing one, also `TOMBSTONE`."""
+    types = {**table.types, TOMBSTONE: parse_sql_type("BOOLEAN")} if table.primary_key else table.types
+    return {
+        name: sql_array(join_time(columns, name) if name == table.time else columns[name], sql_type)
+        for name, sql_type in types.items()
+    }
+
+
 def join_time(columns: Mapping[str, Column], name: str) -> Longs:
     """Return the time of a table's events in microseconds."""
     return Longs(values_of(columns, name) * 1_000 + values_of(columns, MICROS), ~is_null(columns[name]))
@@ -53,8 +76,6 @@ def _wrap(data: np.ndarray[Any, Any], is_valid: Mask, arrow_type: pa.DataType) -
 
 
 def _nested_array(values: Sequence[Any], sql_type: SqlType) -> pa.Array:
-    if sql_type.name == "VARCHAR":
-        return pa.array(values, pa.string())
     if not sql_type.members:
         return sql_array(column_of(values, sql_type), sql_type)
     nulls = pa.array([value is None for value in values], pa.bool_())

@@ -13,10 +13,12 @@ from typing import Any, NoReturn
 import fastavro
 import numpy as np
 
-from fluvial.avro.schema import AvroType, without_logical_types
+from fluvial.avro import decode_kernel
+from fluvial.avro.decode_program import DecodeProgram
+from fluvial.avro.schema import AvroType, ColumnLayout, without_logical_types
 from fluvial.avro.sql_types import DAY_US, SqlType
-from fluvial.columnar.columns import doubles, longs, spans_from_strings
-from fluvial.columnar.records import I64, U8, Column, Doubles, Longs, Mask, Spans
+from fluvial.columnar.columns import doubles, longs, read_only, spans_from_strings
+from fluvial.columnar.records import I64, U8, Column, Doubles, Longs, Mask, Spans, StringLists
 
 DECIMAL_BYTES = 16
 UUID_LENGTH = 36
@@ -80,6 +82,30 @@ def stored_values(column: Column, sql_type: SqlType) -> list[Any]:
     if sql_type.carrier == "string":
         return [None if text is None else text.decode(errors="replace") for text in data]
     return data
+
+
+def has_span_items(sql_type: SqlType) -> bool:
+    """Return whether `split_lists` reads a type."""
+    return sql_type.carrier == "array" and sql_type.item.carrier in ("string", "bytes")
+
+
+def split_lists(lists: Spans) -> StringLists:
+    """Return the items of lists of strings or bytes, without a Python object for each. A null list has none."""
+    program = DecodeProgram(ColumnLayout(()))
+    program.add_span_list()
+    buffer = read_only(lists.buffer)
+    lengths = np.maximum(lists.length, 0)
+    # An item has at least one byte. The unused room takes no memory.
+    out = decode_kernel.new_columns(
+        len(lists), longs=0, doubles=0, spans=0, strings=1, double_lists=0, room=int(lengths.sum())
+    )
+    entries = np.where(lengths > 0, 0, -1)
+    loops = np.empty((2, decode_kernel.MAX_LOOPS), np.int64)
+    decode_kernel.decode(
+        buffer, lists.start, lengths, entries, np.array(program.code), np.zeros(1, np.int64), 0, loops, 0, out
+    )
+    [offsets] = out.string_offsets
+    return StringLists(offsets, Spans(buffer, out.string_start[0], out.string_length[0])[: offsets[-1]])
 
 
 def member_values(values: Sequence[Any], sql_type: SqlType, member: str) -> tuple[list[Any], I64]:

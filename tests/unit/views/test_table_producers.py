@@ -17,7 +17,7 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.avro.sql_types import TOMBSTONE
-from fluvial.cli import app
+from fluvial.cli import build_app
 from fluvial.cli.infer import sql_text
 from fluvial.client.outbox import _json
 from fluvial.declare.views import SqlColumn
@@ -35,7 +35,7 @@ from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.bodies import _lines
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.run.importing import import_plan
-from tests.support.sql_tables import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, rows_of, table_of, write
+from support.sql_tables import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, rows_of, table_of, write
 
 NOW_MS = 1_800_000_000_000
 EVENTS = table_of(EVENT_TIME, *COLUMNS, time="moment", key="c1")
@@ -171,8 +171,10 @@ def test_an_inferred_table_fits_its_sample(cleanup_policy, primary_key):
     assert rows[0] == {"id": 0, "at": MOMENT, "order": "a", "it_s_price": 1.5}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("changed", ["2026-03-01T10:00:00.000001Z", "2026-03-01"])
 def test_the_table_that_an_import_suggests_takes_the_file(changed, tmp_path, monkeypatch):
+    app = build_app()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("fluvial.run.importing._accepts_connections", lambda _: False)
     (tmp_path / "a.csv").write_text(f"id,changed,zip,unit price\n1,{changed},01234,19.90\n2,{changed},12345,\n")

@@ -20,7 +20,7 @@ from fluvial.plan.views.nodes import SIGN
 from fluvial.plan.views.table_schemas import schema_columns, table_schema
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.operators.views.tables import StoredTable
-from tests.support.sql_tables import (
+from support.sql_tables import (
     AN_UUID,
     COLUMNS,
     EVENT_TIME,
