@@ -69,6 +69,7 @@ x-fluvial: &fluvial
   stop_grace_period: 90s
   volumes:
     - &declarations ${DECLARATIONS_DIR:-./declarations}:/declarations:ro
+    - views:/home/fluvial/views
   healthcheck: &ready
     test: [CMD-SHELL, "is-ready http://127.0.0.1:$$FLUVIAL_WATCH__PORT"]
     interval: 10s
@@ -78,6 +79,7 @@ x-fluvial: &fluvial
     PYTHONPATH: /declarations
     FLUVIAL_WORKER__DECLARATIONS: ${DECLARATIONS:-}
     FLUVIAL_WORKER__SHIPPED: ${SHIPPED:-true}
+    FLUVIAL_WORKER__VIEW_CACHE_DIR: views # on a disk: /tmp would count as memory
     FLUVIAL_KAFKA__BROKERS: ${KAFKA_BROKERS:-kafka-1:19092}
     FLUVIAL_KAFKA__REPLICATION_FACTOR: ${REPLICAS:-1}
     FLUVIAL_KAFKA__MIN_INSYNC_REPLICAS: ${MIN_INSYNC_REPLICAS:-1}
@@ -267,6 +269,7 @@ services:
 volumes:
   keys:
   mqtt:
+  views:
   kafka-1:
   kafka-2:
   kafka-3:

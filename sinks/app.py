@@ -26,7 +26,7 @@ from fluvial.sinks.deletions import deletion_batches, prepare_delete
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches, writable_rows
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
 from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
-from fluvial.sinks.tables import TableTarget, prepare_insert, replica_owner, require_expiry
+from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_owner, require_expiry
 from fluvial.sinks.waiting_batches import WaitingBatches, slices_by_key
 from fluvial.sinks.writer import CassandraWriter, Urgency
 from fluvial.transport.app import BatchApp, BatchTopic
@@ -373,15 +373,19 @@ class Sink:
         self.counts.read += len(records)
         self.counts.nulls += int((~events.ok).sum()) - len(events.errors)
         self._warn_expired(topic.name, topic, rows.expired)
-        layout = topic.target.layout
-        if layout is None:
-            new_series = self._catalogue and self._catalogue.find_new(plan, topic.target.time, columns, chosen)
-            ages = row_ages(records, events, rows.source)
-            return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages))
-        new_series = self._catalogue and self._catalogue.find_new_of_view(plan, layout, columns, chosen)
-        # No row of a view is final, whatever its columns are called.
-        ages = RowAges(rows.source, np.full(rows.rows, NO_TIME), records.timestamp[rows.source])
-        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, Urgency.EARLY)
+        new_series = self._find_new_series(topic, columns, chosen)
+        if topic.target.layout is not None:  # no row of a view is final, whatever its columns are called
+            ages = RowAges(rows.source, np.full(rows.rows, NO_TIME), records.timestamp[rows.source])
+            return _PreparedSlice(records, rows, deletions, errors, ages, new_series, Urgency.EARLY)
+        ages = row_ages(records, events, rows.source)
+        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages))
+
+    def _find_new_series(self, topic: SinkTopic, columns: Columns, rows: I64) -> NewSeries | None:
+        if self._catalogue is None:
+            return None
+        if topic.target.layout is not None:
+            return self._catalogue.find_new_of_view(self._plans[topic.name], topic.target.layout, columns, rows)
+        return self._catalogue.find_new(self._plans[topic.name], topic.target.time, columns, rows)
 
     def _warn_expired(self, name: str, topic: SinkTopic, expired: int) -> None:
         """Warn once per topic about rows that are too old for their table; `CassandraWriter.counts` has their number."""

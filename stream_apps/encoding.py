@@ -14,6 +14,7 @@ from fluvial.engine.keys import record_keys
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns, ViewChanges
+from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
@@ -50,7 +51,8 @@ def encode_output(
 ) -> list[EncodedColumns | EncodedRecords]:
     """Encode an output in the order in which it must be published. CPU-bound: run it in a thread.
 
-    ``partitions`` has the partition count of each rekeyed topic.
+    ``partitions`` has the partition count of each rekeyed topic. Rows of views that are too large for Kafka are added to
+    ``output.failures``.
     """
     parts = [(p.result_topic, record_keys(columns, p.key), columns) for p, columns in output.rows]
     encoded: list[EncodedColumns | EncodedRecords] = [
@@ -64,7 +66,7 @@ def encode_output(
     encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
     encoded += [_encode_plain(records, writers.encoders[records.topic]) for records in output.plain]
     for changes in output.views:
-        encoded += encode_changes(changes, writers.encoders[changes.view.result_topic])
+        encoded += _encode_changes(changes, writers.encoders[changes.view.result_topic], plan.topic, output.failures)
     if output.marks:
         encoded.append(EncodedRecords(plan.topic, output.marks))
     if dead := output.dead + output.failures:
@@ -75,16 +77,16 @@ def encode_output(
     return encoded
 
 
-def encode_changes(changes: ViewChanges, encoder: Encoder) -> Iterator[EncodedColumns | EncodedRecords]:
-    """Yield the deletions and the upserts of a view's result topic."""
-    from fluvial.stream_apps.view_records import changes_to_records  # loads DuckDB, which pipelines do without
+def _encode_changes(
+    changes: ViewChanges, encoder: Encoder, source_topic: str, failures: list[DeadLetter]
+) -> Iterator[EncodedColumns | EncodedRecords]:
+    from fluvial.stream_apps.view_records import encode_changes  # loads DuckDB, which pipelines do without
 
-    records, is_deletion = changes_to_records(changes)
-    values = encoder.encode(records.columns)
+    keys, values, is_deletion = encode_changes(changes, encoder, source_topic, failures)
     if is_deletion.any():
-        yield _as_deletions(records.topic, records.keys.take(is_deletion), values.take(is_deletion))
+        yield _as_deletions(changes.view.result_topic, keys.take(is_deletion), values.take(is_deletion))
     if not is_deletion.all():
-        yield EncodedColumns(records.topic, records.keys.take(~is_deletion), values.take(~is_deletion))
+        yield EncodedColumns(changes.view.result_topic, keys.take(~is_deletion), values.take(~is_deletion))
 
 
 def _encode_plain(records: TopicColumns, encoder: Encoder) -> EncodedColumns | EncodedRecords:

@@ -46,6 +46,7 @@ class Branch:
         followers: read the rows of the head.
         next_offset: the offset after the processed records.
         records: how many these were.
+        newest_record_ms: Kafka's timestamp of the last one since it was restored.
         dead_lettered: how many of them were invalid for the head.
         repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
     """
@@ -57,6 +58,7 @@ class Branch:
     records: int = 0
     dead_lettered: int = 0
     repeats: "Branch | None" = None
+    newest_record_ms: int | None = None
 
     @property
     def operators(self) -> list[Operator]:
@@ -351,6 +353,8 @@ class PartitionStage:
             branch.records += unseen
             branch.dead_lettered += unseen - len(flow.batch) + sum(len(r.offsets) for r in flow.rejections)
             branch.next_offset = records.next_offset
+            if len(records):
+                branch.newest_record_ms = int(records.timestamp[-1])
             rejections += flow.rejections
         whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
 

@@ -1,16 +1,54 @@
 """Turns the changes of a view into the upserts and deletions of its result topic."""
 
+from collections.abc import Iterator
+from dataclasses import replace
+
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import Mask
+from fluvial.avro.encoder import Encoder
+from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.records import I64, Mask, Spans, take_columns
 from fluvial.columnar.view_layout import ROW_ID, SHARD, ViewLayout
-from fluvial.columnar.view_rows import cells_to_fields, store_rows
+from fluvial.columnar.view_rows import cells_to_fields, fields_to_cells, store_rows
 from fluvial.engine.keys import record_keys
 from fluvial.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.operators.protocol import TopicColumns, ViewChanges
+from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
+
+# Below the limit of result topics, and the least `kafka.max_request_bytes`.
+MAX_RECORD_BYTES = 990_000
+# A deletion notes its empty lists as null, so it can be a little larger than its row.
+MAX_DELETION_BYTES = 999_000
+
+
+def encode_changes(
+    changes: ViewChanges, encoder: Encoder, source_topic: str, failures: list[DeadLetter]
+) -> tuple[Spans, Spans, Mask]:
+    """Return the keys and values of records, and which are deletions.
+
+    A row that Kafka would reject must not stop all others. It is reported in ``failures``, and its former version is deleted.
+    """
+    records, is_deletion = changes_to_records(changes)
+    values = encoder.encode(records.columns)
+    fits = records.keys.length + values.length <= np.where(is_deletion, MAX_DELETION_BYTES, MAX_RECORD_BYTES)
+    too_large = np.flatnonzero(~fits & ~is_deletion)
+    if not len(too_large):
+        return records.keys.take(fits), values.take(fits), is_deletion[fits]
+    failures.extend(_report_too_large(changes, records, too_large, source_topic))
+    rows = changes.rows
+    is_left_out = (rows[SIGN].to_numpy() > 0) & np.isin(rows[ID], values_of(records.columns, ROW_ID)[too_large])
+    return encode_changes(replace(changes, rows=rows.filter(pa.array(~is_left_out))), encoder, source_topic, failures)
+
+
+def _report_too_large(changes: ViewChanges, records: TopicColumns, rows: I64, topic: str) -> Iterator[DeadLetter]:
+    layout = changes.view.layout
+    cells = fields_to_cells(layout, take_columns(records.columns, rows))
+    reason = f"the row has more than {MAX_RECORD_BYTES:,} bytes"
+    record = (topic, changes.partition, changes.offset, changes.time_ms)
+    for key in cells.select([*layout.key, *layout.clustering]).to_pylist():
+        yield report_left_out_row(layout.name, ROW_TOO_LARGE, reason, {name: str(key[name]) for name in key}, record)
 
 
 def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:

@@ -36,7 +36,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import JoinStep
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.format import block_hashes
-from fluvial.stream_apps.encoding import TopicEncoders, encode_changes, encode_output
+from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.matching import join_events, left_events, right_events
 from fluvial.stream_apps.placement import Partitioning, key_fields
@@ -88,10 +88,13 @@ def try_pipelines(catalog: Catalog, pipelines: Collection[PlannedPipeline]) -> N
 
 def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan]) -> None:
     schemas = {t.name: dict(t.schema) for t in catalog.topics}
-    encoders = {t.name: Encoder(schemas[t.name], 1) for t in catalog.topics if t.role not in ("events", "dead-letter")}
+    _process_samples(plans, schemas, _sample_writers(catalog), dict.fromkeys(schemas, 1), key_fields(catalog, plans))
+
+
+def _sample_writers(catalog: Catalog) -> TopicEncoders:
+    encoders = {t.name: Encoder(t.schema, 1) for t in catalog.topics if t.role not in ("events", "dead-letter")}
     dead_letter = DatumWriter(load_schema("fluvial.DeadLetter"), 1)
-    writers = TopicEncoders(encoders, dead_letter, catalog.kafka.topic(ALERTS_TOPIC))
-    _process_samples(plans, schemas, writers, dict.fromkeys(schemas, 1), key_fields(catalog, plans))
+    return TopicEncoders(encoders, dead_letter, catalog.kafka.topic(ALERTS_TOPIC))
 
 
 def warm_up(
@@ -213,8 +216,9 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
     stage.process(_records(plan, schema))
     [mark] = stage.flush(Flush(FlushReason.END_OF_RUN)).marks
     record = PlainRecord(stage.next_offset, 0, mark.key, None, tuple(mark.headers))
-    [changes] = stage.process(columns_of(plan.topic, 0, [record], record.offset + 1)).views
-    list(encode_changes(changes, Encoder(catalog.schema_of(changes.view.result_topic), 1)))
+    encode_output(
+        stage.process(columns_of(plan.topic, 0, [record], record.offset + 1)), plan, _sample_writers(catalog), {}
+    )
 
 
 def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:

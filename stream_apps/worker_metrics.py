@@ -10,10 +10,13 @@ from faust.types import TP
 from fluvial.columnar.records import Longs, Spans
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
+from fluvial.plan.views.nodes import SIGN
+from fluvial.plan.views.planned import ViewStep
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.protocol import Correction
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.transport.dead_letters import named_pipelines
 
 # Outcomes of records in the ledger, and the label values of the metric.
 OUTCOMES = {
@@ -25,6 +28,8 @@ OUTCOMES = {
     "filtered": "filtered",
 }
 REPAIR_OUTCOMES = ("repaired", "unrepairable")
+# The label values of a view's changes, with their signs.
+VIEW_CHANGES = {"added": 1, "removed": -1}
 
 
 @dataclass(slots=True)
@@ -36,6 +41,7 @@ class _PartitionStatus:
     skipped: int
     gauges: list[tuple[metrics.MetricSpec, str, float]]
     pending_corrections: int
+    views_behind_since_ms: dict[str, int | None]
     uncovered_since: float | None = None
 
 
@@ -59,6 +65,8 @@ class WorkerMetrics:
     _bytes: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.CHECKPOINT_BYTES))
     _alerts: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.ALERTS))
     _repairs: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.REPAIRS))
+    _view_changes: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.VIEW_CHANGES))
+    _view_failures: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.VIEW_FAILURES))
     _seen: dict[TP, _PartitionStatus] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -69,6 +77,10 @@ class WorkerMetrics:
             # Start at 0: Prometheus sees no increase in a counter that first appears with 3.
             for tally in (self._records, self._checkpoints, self._failures, self._bytes):
                 tally.add(0, stage.plan.topic)
+            for view in stage.plan.views:
+                self._view_failures.add(0, view.name)
+                for change in VIEW_CHANGES:
+                    self._view_changes.add(0, view.name, change)
             for pipeline in now.ledger:
                 for outcome in OUTCOMES.values():
                     self._events.add(0, stage.plan.topic, pipeline, outcome)
@@ -106,6 +118,7 @@ class WorkerMetrics:
                 done = int(final.values.sum())
                 self._rows.add(done, p.name, "final")
                 self._rows.add(len(final) - done, p.name, "early")
+            self._count_views(out)
             for alerts in out.alerts:
                 rules = alerts["rule"]
                 states = alerts["state"]
@@ -113,6 +126,15 @@ class WorkerMetrics:
                 assert isinstance(states, Spans)
                 for i in range(len(rules)):
                     self._alerts.add(1, (rules.bytes_at(i) or b"").decode(), (states.bytes_at(i) or b"").decode())
+
+    def _count_views(self, output: StageOutput) -> None:
+        for changes in output.views:
+            signs = changes.rows[SIGN].to_numpy()
+            for change, sign in VIEW_CHANGES.items():
+                self._view_changes.add(int((signs == sign).sum()), changes.view.name, change)
+        for report in output.failures:
+            for view in named_pipelines(report.fields["error_message"]):
+                self._view_failures.add(1, view)
 
     def repair(self, stage: PartitionStage, corrections: Sequence[Correction]) -> None:
         """Count a finished job of the repair."""
@@ -151,7 +173,7 @@ class WorkerMetrics:
             tallies = (
                 self._records, self._events, self._rows, self._checkpoints, self._failures, self._bytes, self._alerts,
             )  # fmt: skip
-            for tally in (*tallies, self._repairs):
+            for tally in (*tallies, self._repairs, self._view_changes, self._view_failures):
                 yield tally.family()
         now = self.wall()
         clock = self.clock()
@@ -162,6 +184,7 @@ class WorkerMetrics:
         gauges: dict[metrics.MetricSpec, dict[tuple[str, ...], float]] = {
             metrics.OPEN_WINDOWS: {},
             metrics.JOIN_EVENTS: {},
+            metrics.VIEW_BYTES: {},
         }
         unrepaired: dict[tuple[str, ...], float] = {}
         marks: dict[tuple[str, ...], float] = {}
@@ -186,6 +209,7 @@ class WorkerMetrics:
         yield MetricFamily(metrics.SKIPPED, skipped)
         yield MetricFamily(metrics.CHECKPOINT_AGE, ages)
         yield MetricFamily(metrics.LEDGER_DIFFERENCE, off)
+        yield _collect_view_lags(seen.values(), now)
         yield from self.split_keys()
         yield from (MetricFamily(metric, totals) for metric, totals in gauges.items())
         yield MetricFamily(metrics.REPAIR_PENDING, unrepaired)
@@ -202,4 +226,29 @@ def _place(stage: PartitionStage) -> TP:
 
 
 def _partition_status(stage: PartitionStage) -> _PartitionStatus:
-    return _PartitionStatus(stage.ledger(), stage.newest_ms, stage.skipped, stage.gauges(), pending_corrections(stage))
+    return _PartitionStatus(
+        stage.ledger(),
+        stage.newest_ms,
+        stage.skipped,
+        stage.gauges(),
+        pending_corrections(stage),
+        _find_views_behind(stage),
+    )
+
+
+def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
+    """Return for each view the timestamp from which records are dirty or unread; None if none is."""
+    times = {}
+    for branch in stage.branches:
+        if isinstance(branch.step, ViewStep):
+            has_unread = stage.is_backlog or branch.next_offset < stage.live_offset
+            times[branch.step.owner] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
+    return times
+
+
+def _collect_view_lags(partitions: Iterable[_PartitionStatus], now: float) -> MetricFamily:
+    lags: dict[tuple[str, ...], float] = {}
+    for status in partitions:
+        for view, since_ms in status.views_behind_since_ms.items():
+            lags[(view,)] = max(lags.get((view,), 0.0), 0.0 if since_ms is None else now - since_ms / 1000)
+    return MetricFamily(metrics.VIEW_LAG, lags)

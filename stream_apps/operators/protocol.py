@@ -88,6 +88,8 @@ class ViewChanges:
     generation: int
     partition: int
     offset: int
+    # Kafka's timestamp of the record at that offset.
+    time_ms: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,11 +174,13 @@ class Operator(ABC):
         fingerprint: a digest of all that gives the state its meaning. A worker refuses a checkpoint with another one.
         repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
             to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
+        dirty_since_ms: of a view, Kafka's timestamp of the oldest processed record that its output does not cover yet.
     """
 
     name: str
     fingerprint: Fingerprint
     repairs: "Repairs | None" = None
+    dirty_since_ms: int | None = None
 
     @classmethod
     @abstractmethod

@@ -1,14 +1,31 @@
 """Views through worker, sink and Cassandra."""
 
+import asyncio
+import os
+import random
+import sys
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
 
 import pytest
 
+from fluvial import Fluvial
+from fluvial.monitoring.pipeline import PipelineObserver
+from fluvial.plan.views.database import open_database
+from support.deployment import configured
+from support.metrics_port import free_port, scrape, undocumented_metrics
 from support.view_deployments import deployed_views
+from support.view_values import VALUES
+from support.waiting import until
 
 pytestmark = pytest.mark.integration
 
 NOON = datetime(2024, 3, 30, 12, tzinfo=UTC)
+APPLICATIONS = Path(__file__).parents[1] / "data" / "applications.sql"
+# The successor of a killed process need not wait for its session to time out.
+STATIC_MEMBERS = {"FLUVIAL_WORKER__INSTANCE_ID": "only", "FLUVIAL_SINK__INSTANCE_ID": "only"}
 SALES = """
 CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, item VARCHAR, pieces BIGINT)
 WITH (key = 'shop', time = 'event_time', identity = 'shop, event_time');
@@ -34,3 +51,139 @@ def test_a_view_follows_its_select_through_repartitions_and_a_restart(cluster_se
         views.catch_up()
         assert views.differences() == {}
         assert set(views.read("best")["item"].to_pylist()) == {None, ""}
+
+
+@pytest.mark.extended
+def test_values_of_all_types_and_any_key_reach_cassandra(cluster_settings, tmp_path):
+    columns = [
+        f"[{', '.join(f'({value})::{sql_type}' for value in values)}][pieces] AS c{number}"
+        for number, (sql_type, values) in enumerate(VALUES.items())
+    ]
+    select = f"SELECT DISTINCT {', '.join(columns)} FROM sales"
+    sql = f"""{SALES}
+    CREATE MATERIALIZED VIEW as_keys AS {select};
+    CREATE MATERIALIZED VIEW as_cells AS {select.replace("DISTINCT", "")};
+    CREATE MATERIALIZED VIEW by_text AS SELECT c0, count(*) FROM as_cells GROUP BY ALL;
+    CREATE MATERIALIZED VIEW by_time AS SELECT c1, c13 AS day, count(*) FROM as_cells GROUP BY ALL;"""
+    database = open_database(1 << 28)
+    with deployed_views(cluster_settings, tmp_path, sql) as views:
+        views.publish("sales", [sale(shop, pieces, "tea", pieces) for shop in "ad" for pieces in range(1, 7)])
+        views.catch_up()
+        for view in views.catalog.views:
+            # As texts, because Python lacks some of these times.
+            stored, expected = (
+                database.from_arrow(rows).select("COLUMNS(*)::VARCHAR").order("ALL").fetchall()
+                for rows in (views.read(view.name), views.reference.compute(view.name))
+            )
+            assert stored == expected, view.name
+
+
+@pytest.mark.extended
+def test_commands_work_with_only_views(cluster_settings, tmp_path):
+    sql = f"""{SALES}
+    CREATE MATERIALIZED VIEW total AS SELECT count(*) AS sales, max(pieces) AS most FROM sales;
+    CREATE MATERIALIZED VIEW small AS SELECT shop, item, sum(pieces)::TINYINT AS pieces FROM sales GROUP BY ALL;"""
+
+    async def query_small_sales() -> list[dict]:
+        async with Fluvial(settings=views.settings) as app:
+            return (await app.query("small", ("a", "tea"))).to_pylist()
+
+    with deployed_views(cluster_settings, tmp_path, sql) as views:
+        run = views.commands.run
+        topic = views.catalog.tables["sales"].topic
+        views.catch_up("--pipelines", "total")
+        assert views.read("total").to_pylist() == [{"sales": 0, "most": None}]
+
+        views.publish("sales", [sale("a", 1, "tea", 1), sale("a", 2, "rice", 300), sale("a", 3, "salt", 400)])
+        views.catch_up()
+        assert views.differences("total") == {}
+        assert views.read("small")["item"].to_pylist() == ["tea"]
+        assert "ExpressionError" in run("dead-letters", "list").out
+        for options in ((), ("--unchecked",)):
+            redrive = run("dead-letters", "redrive", topic, "--dry-run", *options, code=None)
+            assert "2 open dead letters: 0 can be sent again" in redrive.out + redrive.err
+        assert asyncio.run(query_small_sales()) == [{"shop": "a", "item": "tea", "pieces": 1}]
+        assert "0 errors" in run("doctor").out
+        assert "0 created" in run("init").out
+        assert "fluvial.total" in run("status", code=None).out
+        with closing(PipelineObserver(views.settings, views.catalog)) as observer:
+            ledger = until(lambda: observer.observe().ledger, 60)
+        assert {(line.pipeline, line.adds_up) for line in ledger} == {("total", True), ("small", True)}
+
+
+@pytest.mark.extended
+def test_live_views_survive_a_kill_beside_pipelines(cluster_settings, tmp_path):
+    sql = """CREATE MATERIALIZED VIEW heating AS SELECT heated, median(celsius) AS typical FROM rooms GROUP BY ALL;"""
+    readings = [
+        {"room": f"room{n % 3}", "event_time": NOON + timedelta(seconds=n), "celsius": n / 2, "heated": n % 2 == 0}
+        for n in range(40)
+    ]
+
+    async def count_in_pipeline() -> list[dict]:
+        static = configured(views.settings, worker={"instance_id": "only"}, sink={"instance_id": "only"})
+        async with Fluvial(settings=static) as app:
+            await app.catch_up()
+            return (await app.sql("SELECT sum(n)::INT AS n FROM room_minute")).to_pylist()
+
+    (tmp_path / "home.py").write_text("from support.rooms import ROOMS as DECLARATION")
+    with deployed_views(cluster_settings, tmp_path, sql, str(tmp_path / "home.py")) as views:
+        path = os.pathsep.join(sys.path)
+        for part in (readings[:20], readings[20:]):
+            port = free_port()
+            with views.commands.started("run", "--http-port", str(port), PYTHONPATH=path, **STATIC_MEMBERS) as process:
+                views.publish("rooms", part)
+                until(lambda: process.poll() is not None or not views.differences(), 180)
+                assert views.differences() == {}
+                until(lambda port=port: scrape(port).value("fluvial_view_lag_seconds", view="heating") == 0, 60)
+                metrics = scrape(port)
+                assert metrics.value("fluvial_view_changes_total", view="heating", change="added") >= 2
+                assert metrics.value("fluvial_view_cache_bytes", view="heating") > 0
+                assert metrics.value("fluvial_view_failures_total") == 0
+                assert not undocumented_metrics(one for one in metrics.samples if "_view_" in one.name)
+        assert asyncio.run(count_in_pipeline()) == [{"n": 40}]
+
+
+def generate_applications(rng: random.Random, round_number: int) -> dict[str, list[dict]]:
+    """Return rows in no order of time. No two have the same time, so that nothing depends on their arrival."""
+    times = [NOON + timedelta(minutes=minute, microseconds=round_number) for minute in rng.sample(range(1500), 200)]
+
+    def pick(prefix: str, count: int) -> str:
+        return f"{prefix}{rng.randrange(count)}"
+
+    def change(time: datetime) -> dict:
+        return {"post_id": pick("post", 25), "changed": time, "is_deleted": rng.random() < 0.3}
+
+    def order(time: datetime) -> dict:
+        parties = {"customer": pick("customer", 60), "country": rng.choice(["de", "", None])}
+        return {"id": rng.randrange(50), **parties, "status": pick("status", 3), "amount": price(), "ordered": time}
+
+    def payment(paid: dict) -> dict:
+        time = paid["ordered"] + timedelta(seconds=rng.randrange(-20, 1200))
+        return {"payment_id": str(paid["ordered"]), "order_id": paid["id"], "event_time": time, "amount": price()}
+
+    def price() -> Decimal:
+        return Decimal(rng.randrange(10_000)) / 100
+
+    orders = list(map(order, times))
+    return {
+        "positions": [
+            {"vehicle": pick("van", 4), "event_time": t, "lat": rng.random(), "lon": rng.random()} for t in times
+        ],
+        "states": [{"machine": pick("press", 5), "event_time": t, "state": pick("state", 3)} for t in times],
+        "posts": [change(t) | {"hashtags": [pick("tag", 30) for _ in range(rng.randrange(3))]} for t in times],
+        "likes": [change(t) | {"user_id": pick("user", 8)} for t in times],
+        "orders": orders,
+        "payments": list(map(payment, orders)),
+    }
+
+
+@pytest.mark.extended
+def test_the_views_of_four_applications_equal_duckdb(cluster_settings, tmp_path):
+    rng = random.Random(1)
+    with deployed_views(cluster_settings, tmp_path, APPLICATIONS.read_text()) as views:
+        for round_number in range(2):
+            for table, rows in generate_applications(rng, round_number).items():
+                views.publish(table, rows + rows[:20])
+            views.catch_up()
+            assert views.differences() == {}
+            assert all(len(views.read(view.name)) for view in views.catalog.views)

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 EXIT_INTERRUPTED = 130
 
 PipelinesOption = Annotated[
-    str | None, typer.Option(help="Run only these pipelines and those they read from, comma separated.")
+    str | None, typer.Option(help="Run only these views or pipelines, and those that feed them, comma separated.")
 ]
 FromAvailableOption = Annotated[
     list[str] | None,
@@ -114,7 +114,7 @@ def worker(
 
 def sink(
     pipelines: Annotated[
-        str | None, typer.Option(help="Write only the rows of these pipelines, comma separated.")
+        str | None, typer.Option(help="Write only the rows of these views or pipelines, comma separated.")
     ] = None,
     raw_readings: Annotated[
         bool | None, typer.Option("--raw-readings/--no-raw-readings", help="Also write all raw readings.")
@@ -173,7 +173,7 @@ def ticker(
 
 def copier(
     pipelines: Annotated[
-        str | None, typer.Option(help="Copy only the topics that these pipelines read, comma separated.")
+        str | None, typer.Option(help="Copy only the topics that these views or pipelines read, comma separated.")
     ] = None,
     from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,

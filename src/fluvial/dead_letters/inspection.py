@@ -138,7 +138,7 @@ def dead_letter_details(
     found: dict[Any, tuple[StoredDeadLetter, int]] = {}
     for letter in log.letters(topics):
         if (letter.record.partition, letter.record.offset) == at:
-            found[letter.record] = letter, found.get(letter.record, (letter, 0))[1] + 1
+            found[letter.identity] = letter, found.get(letter.identity, (letter, 0))[1] + 1
     if not found:
         raise DeadLetterError(
             f"no dead letter of {name}[{at[0]}]@{at[1]}", hint=f"see `fluvial dead-letters list {name}`"
@@ -153,8 +153,8 @@ def dead_letter_details(
 
 
 def _permanent_failure(letter: StoredDeadLetter) -> str | None:
-    if letter.left_out:
-        return "the payload was too large for the dead-letter topic"
+    if letter.unsendable_reason:
+        return letter.unsendable_reason
     if letter.stage == "aggregate":
         return f"aggregate, {letter.error_type}: other pipelines would count the event twice; correct the declaration instead"
     return None
@@ -172,8 +172,8 @@ def _verdict(letter: StoredDeadLetter, check: DeadLetterCheck) -> tuple[str, boo
 
 
 def _decode_json(letter: StoredDeadLetter) -> tuple[str, PartialDatum] | None:
-    """Return the same as `decode_payload` for a JSON object of an external topic; None for other letters."""
-    if not letter.record.topic.endswith(SOURCE_SUFFIX):
+    """Return the same as `decode_payload` for a JSON object of an external topic or a report; None for other letters."""
+    if not letter.is_report and not letter.record.topic.endswith(SOURCE_SUFFIX):
         return None
     (document,), _ = JsonFormat().decode(records_of([letter], [0]))
     if document is None:

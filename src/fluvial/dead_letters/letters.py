@@ -15,6 +15,7 @@ from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.control import ControlTopic
+from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
 from fluvial.transport.erased import read_erased
 from fluvial.transport.messages import Offsets, PlainRecord
 from fluvial.transport.ranges import read_range
@@ -68,6 +69,23 @@ class StoredDeadLetter:
     left_out: int = 0
 
     @property
+    def is_report(self) -> bool:
+        """Whether it describes a row that a view leaves out. Then its payload is JSON, and not the record."""
+        return self.error_type in (EXPRESSION_ERROR, ROW_TOO_LARGE)
+
+    @property
+    def identity(self) -> tuple[RecordId, str]:
+        """What its repetitions have in common. One refresh of a view can report many groups."""
+        return self.record, self.error_message if self.is_report else ""
+
+    @property
+    def unsendable_reason(self) -> str | None:
+        """Why it has no record that could be sent again, if so."""
+        if self.is_report:
+            return f"aggregate, {self.error_type}: it only reports a row that a view leaves out; correct the view, and discard it"
+        return TOO_LARGE_TO_KEEP if self.left_out else None
+
+    @property
     def attempts(self) -> int:
         """How often the record had been redriven before it failed."""
         text = (dict(self.headers).get(TIMES_HEADER) if self.headers else None) or b""
@@ -82,7 +100,7 @@ class StoredDeadLetter:
     @property
     def cause(self) -> str:
         """The error message without record and topic."""
-        text = self.error_message.removeprefix(f"cannot {self.stage} {self.record}: ")
+        text = self.error_message.removeprefix(f"cannot {'compute' if self.is_report else self.stage} {self.record}: ")
         return text.removesuffix(f"; kept in {self.record.topic}{SUFFIX}")
 
 
@@ -164,14 +182,14 @@ class Deduplicator:
 
     def __init__(self) -> None:
         self.repeats = 0
-        self._seen: set[RecordId] = set()
+        self._seen: set[tuple[RecordId, str]] = set()
 
     def __call__(self, letter: StoredDeadLetter) -> bool:
         """Whether this is the first dead letter of its record."""
-        if letter.record in self._seen:
+        if letter.identity in self._seen:
             self.repeats += 1
             return False
-        self._seen.add(letter.record)
+        self._seen.add(letter.identity)
         return True
 
 

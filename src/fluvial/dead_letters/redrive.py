@@ -15,7 +15,6 @@ from typing import Any, Protocol, TypeVar
 from fluvial.dead_letters.external import ExternalLetters
 from fluvial.dead_letters.letters import (
     PROVENANCE,
-    TOO_LARGE_TO_KEEP,
     DeadLetterError,
     DeadLetterFilter,
     DeadLetterLog,
@@ -138,7 +137,7 @@ def sendable(
                 yield letter
 
     for batch in in_batches(within_attempts(), size):
-        reasons = rules.check.failures(batch) if rules.check else [_no_payload(x) for x in batch]
+        reasons = rules.check.failures(batch) if rules.check else [x.unsendable_reason for x in batch]
         for reason in filter(None, reasons):
             error = reason.partition(":")[0]
             count, example = outcome.failing.get(error, (0, reason))
@@ -146,10 +145,6 @@ def sendable(
         good = [x for x, reason in zip(batch, reasons, strict=True) if reason is None]
         if good:
             yield good
-
-
-def _no_payload(letter: StoredDeadLetter) -> str | None:
-    return TOO_LARGE_TO_KEEP if letter.left_out else None
 
 
 class DeadLetterHandler:

@@ -327,7 +327,7 @@ def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Ite
     from fluvial.monitoring.readability import find_read_failure  # loads numba
     from fluvial.sinks.scans import table_lifetimes
 
-    lifetimes = table_lifetimes(catalog.pipelines, settings.sink)
+    lifetimes = {**table_lifetimes(catalog.pipelines, settings.sink), **{view.name: None for view in catalog.views}}
     for table in describe_tables(session, settings.cassandra.keyspace):
         if table.name in lifetimes and (failure := find_read_failure(session, table, lifetimes[table.name])):
             yield Advice(

@@ -21,9 +21,10 @@ def find_read_failure(session: Any, table: QueryTable, lifetime: Lifetime | None
         DRIVER_ERRORS: Cassandra does not answer.
     """
     limit = f"LIMIT {SAMPLED_ROWS}"
+    column = protect_name(table.time or table.partition_columns[0])
 
     def count_rows(times: TimeSlice) -> int:
-        cql = f"SELECT {protect_name(table.time)} FROM {table.cql_name} {times.filter(table, limit) or limit}"  # noqa: S608 (quoted)
+        cql = f"SELECT {column} FROM {table.cql_name} {times.filter(table, limit) or limit}"  # noqa: S608 (quoted)
         return sum(1 for _ in session.execute(cql))
 
     try:

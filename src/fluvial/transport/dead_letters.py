@@ -1,7 +1,8 @@
 """Dead letters: bad records, kept unchanged with their origin, and a limit on their number."""
 
+import json
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -12,6 +13,9 @@ from fluvial.errors import DeadLetterLimitError
 from fluvial.transport.record_batches import all_headers
 
 RECENT_RECORDS = 10_000
+# The errors of `report_left_out_row`.
+EXPRESSION_ERROR = "ExpressionError"
+ROW_TOO_LARGE = "RowTooLarge"
 _PIPELINES = re.compile(r" \(pipelines: ([\w, ]+)\); kept in \S+$")
 
 # A dead letter has the unchanged record and a description of the error.
@@ -78,6 +82,32 @@ def dead_letters(records: RecordColumns, errors: list[RowError]) -> list[DeadLet
         }
         out.append(DeadLetter(key, fields))
     return out
+
+
+def report_left_out_row(
+    view: str, error_type: str, reason: str, values: Mapping[str, str | None], record: tuple[str, int, int, int]
+) -> DeadLetter:
+    """Return the report of a row or group that a view leaves out. Its payload is no record, but ``values`` as JSON.
+
+    ``record`` is the topic, partition, offset and timestamp of the event, or of the refresh.
+    """
+    topic, partition, offset, timestamp = record
+    payload = json.dumps(values, ensure_ascii=False)
+    message = name_pipelines(f"{reason}, for {payload}", [view])
+    fields = {
+        "payload": payload.encode(),
+        "topic": topic,
+        "partition": partition,
+        "offset": offset,
+        "key": None,
+        "headers": [],
+        "timestamp": timestamp,
+        "stage": "aggregate",
+        "error_type": error_type,
+        "error_message": f"cannot compute {topic}[{partition}]@{offset}: {message}; kept in {topic}.dead-letter",
+        "payload_left_out": 0,
+    }
+    return DeadLetter(None, fields)
 
 
 class DeadLetterLimit:

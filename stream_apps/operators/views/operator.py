@@ -5,7 +5,6 @@ dirty rows writes a *mark* into its partition, and whoever reads that mark refre
 since the last refresh decides. So all workers publish the same changes with the same versions.
 """
 
-import json
 from collections import Counter
 from collections.abc import Mapping
 from typing import Self
@@ -14,6 +13,7 @@ import numpy as np
 
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings
 from fluvial.columnar.records import EARLIEST_MS, I64, Column
+from fluvial.diagnostics import metrics
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
@@ -38,7 +38,7 @@ from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
 from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.stream_apps.operators.views.workspace import open_workspace
-from fluvial.transport.dead_letters import DeadLetter, name_pipelines
+from fluvial.transport.dead_letters import EXPRESSION_ERROR, DeadLetter, report_left_out_row
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
 
@@ -49,7 +49,6 @@ REFRESH_BYTES = 8 << 20
 RECORD_OVERHEAD_BYTES = 32
 # While records keep arriving, a partition waits a second for every so many rows that its last refresh has read.
 READ_ROWS_PER_SECOND = 50_000
-EXPRESSION_ERROR = "ExpressionError"
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
@@ -112,6 +111,8 @@ class ViewOperator(Operator):
             last = min(full_at, marked_at)
             end = min(last + 1, len(batch))
             self._collect(batch, begin, end)
+            if self.dirty_since_ms is None and self.dataflow.is_dirty:
+                self.dirty_since_ms = int(flow.records.timestamp[record_rows[begin]])
             self._unrefreshed_bytes += int(sizes[end] - sizes[begin])
             if last < len(batch):
                 self._refresh(flow, int(record_rows[last]), is_backlog=last != marked_at)
@@ -151,9 +152,11 @@ class ViewOperator(Operator):
         time_ms = int(flow.records.timestamp[record_row])
         self._unrefreshed_bytes = 0
         refreshed = self.dataflow.refresh(is_backlog=is_backlog)
+        if not self.dataflow.is_dirty:
+            self.dirty_since_ms = None
         if refreshed.result is not None:
             flow.output.views.append(
-                ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset)
+                ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset, time_ms)
             )
         for number, changes in refreshed.exchanged.items():
             exchange = self.view.nodes[number]
@@ -175,27 +178,11 @@ class ViewOperator(Operator):
         )
 
     def _as_dead_letter(self, failure: Failure, offset: int, time_ms: int) -> DeadLetter:
-        plan = self._context.plan
-        values = json.dumps(
-            {self.view.describe_column(column): text for column, text in failure.values.items()}, ensure_ascii=False
-        )
+        describe = self.view.describe_column
+        values = {describe(column): text for column, text in failure.values.items()}
         offset = offset if failure.offset is None else failure.offset
-        message = name_pipelines(f"{self.view.describe_column(failure.message[:1000])}, for {values}", [self.name])
-        place = f"{plan.topic}[{self._context.partition}]@{offset}"
-        fields = {
-            "payload": values.encode(),
-            "topic": plan.topic,
-            "partition": self._context.partition,
-            "offset": offset,
-            "key": None,
-            "headers": [],
-            "timestamp": time_ms,
-            "stage": "aggregate",
-            "error_type": EXPRESSION_ERROR,
-            "error_message": f"cannot compute {place}: {message}; kept in {plan.dead_letter_topic}",
-            "payload_left_out": 0,
-        }
-        return DeadLetter(None, fields)
+        record = (self._context.plan.topic, self._context.partition, offset, time_ms)
+        return report_left_out_row(self.name, EXPRESSION_ERROR, describe(failure.message[:1000]), values, record)
 
     def flush(self, request: Flush, output: StageOutput) -> None:
         """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
@@ -227,6 +214,12 @@ class ViewOperator(Operator):
         """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows."""
         counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
         return counts | ({"holds_rows": 1} if self.dataflow.is_dirty else {})
+
+    def gauges(self) -> Mapping[metrics.MetricSpec, float]:
+        """Return the size of its stored rows."""
+        stores = [store for recomputer in self.dataflow.recomputers.values() for store in recomputer.stores]
+        stores += [] if self._table is None else [self._table.store]
+        return {metrics.VIEW_BYTES: sum(store.size_bytes for store in stores)}
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return the state. Its segments never change, so they are not copied."""

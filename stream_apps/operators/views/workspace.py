@@ -9,11 +9,10 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
+from fluvial.columnar.view_layout import carrier_type
 from fluvial.plan.views.database import open_database
 from fluvial.stream_apps.operators.views.cache import Budget, DiskCache, ViewResourceError
 
-# Arrow would lose values of these types, so they pass between nodes as text.
-_TEXT_TYPES = ("ENUM(", "UNION(", "VARIANT", "BIGNUM", "UHUGEINT", "TIME WITH TIME ZONE", "GEOMETRY")
 # Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
 _SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
 MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fluvial explain` shows them"
@@ -21,11 +20,6 @@ MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fl
 
 class ExpressionError(Exception):
     """An expression fails for some value."""
-
-
-def carrier_type(sql_type: str) -> str:
-    """Return the SQL type in which values pass between nodes."""
-    return "VARCHAR" if sql_type.rstrip("[]") == "BIT" or any(name in sql_type for name in _TEXT_TYPES) else sql_type
 
 
 class _Slot:

@@ -4,6 +4,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
+from fluvial.avro.encoder import Encoder
 from fluvial.columnar.arrow import KeyTextError
 from fluvial.columnar.view_layout import EXACT, ViewLayout, carrier_type
 from fluvial.columnar.view_rows import cells_to_fields, fields_to_cells, restore_rows, store_keys, store_rows
@@ -14,7 +15,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.views.database import open_database
 from fluvial.plan.views.nodes import ID, SIGN
 from fluvial.stream_apps.operators.protocol import ViewChanges
-from fluvial.stream_apps.view_records import changes_to_records
+from fluvial.stream_apps.view_records import changes_to_records, encode_changes
 from support.view_values import VALUES
 
 COLUMNS = {"meter": "VARCHAR", "seen": "TIMESTAMP WITH TIME ZONE", "power": "DOUBLE"}
@@ -75,6 +76,21 @@ def test_an_update_deletes_only_if_its_primary_key_changes() -> None:
     assert cells["meter"] == [*"bcxa"]
     assert cells["generation"] == [None, None, 4.0, 5.0]
     assert set(cells[EXACT]) == {"{}"}
+
+
+@pytest.mark.parametrize(("first_row", "deletions"), [(0, [False, True]), (2, [])])
+def test_a_row_that_outgrows_kafka_is_reported_and_deleted(first_row: int, deletions: list[bool]) -> None:
+    catalog = plan("SELECT meter, list(power ORDER BY power) AS powers FROM readings GROUP BY ALL")
+    (view,) = catalog.views
+    rows = pa.table({ID: [2, 1, 1], SIGN: [1, -1, 1], "meter": [*"baa"], "powers": [[0.5], [0.5], [0.5] * 130_000]})
+    encoder = Encoder(catalog.schema_of(view.result_topic), 1)
+    failures = []
+
+    _, _, is_deletion = encode_changes(ViewChanges(view, rows[first_row:], 0, 0, 99), encoder, "readings", failures)
+
+    assert is_deletion.tolist() == deletions
+    (report,) = failures
+    assert 'more than 990,000 bytes, for {"meter": "a"' in report.fields["error_message"]
 
 
 def test_keys_are_found_by_their_texts() -> None:

@@ -1,0 +1,61 @@
+"""What services need for views, and what they report about them."""
+
+from fluvial.avro.decoder import Decoder
+from fluvial.avro.schema import DatumWriter, StaticSchemas
+from fluvial.declare.pipelines import Declaration
+from fluvial.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
+from fluvial.engine.flush import Flush, FlushReason
+from fluvial.plan.graph import Catalog
+from fluvial.provision.rights import service_rights
+from fluvial.run.ticker import live_topics
+from fluvial.settings import settings_from
+from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.worker_metrics import WorkerMetrics
+from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.messages import PlainRecord, columns_of
+
+SQL = """
+CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, item VARCHAR)
+WITH (key = 'shop', time = 'event_time');
+CREATE MATERIALIZED VIEW items AS SELECT item::INT AS number, count(*) AS sales FROM sales GROUP BY ALL;
+"""
+
+
+def test_services_may_write_all_that_a_view_needs() -> None:
+    catalog = Catalog([Declaration.from_sql(SQL)])
+    settings = settings_from({})
+    rights = {one.service: one for one in service_rights(settings, catalog)}
+
+    def topics(service: str, operation: str) -> set[str]:
+        return {name for acl in rights[service].acls if operation in acl.operations for name in acl.names}
+
+    inputs = {"sales", "fluvial.items.shuffle", "fluvial-worker.checkpoints.segments"}
+    assert inputs <= topics("worker", "Read")
+    assert inputs | {"fluvial.items", "fluvial.items.shuffle.dead-letter"} <= topics("worker", "Write")
+    assert "fluvial.items" in topics("sink", "Read")
+    assert "items" in {grant.table for grant in rights["sink"].grants if grant.permission == "MODIFY"}
+    assert topics("ticker", "Write") == live_topics(settings, catalog) == set()
+
+
+def test_a_view_is_behind_by_its_oldest_dirty_or_unread_record() -> None:
+    catalog = Catalog([Declaration.from_sql(SQL)])
+    schema = catalog.schema_of("sales")
+    decoder = Decoder(schema, StaticSchemas({1: schema}))
+    stage = PartitionStage(catalog.plans()["sales"], 0, decoder, limit=DeadLetterLimit(ratio=1, run=9), max_ahead_ms=0)
+    metrics = WorkerMetrics(wall=lambda: 100.0)
+    metrics.assigned(stage)
+
+    def read(metric: MetricSpec) -> float:
+        return next(family.samples[("items",)] for family in metrics.collect() if family.name is metric)
+
+    def lag_after(record: PlainRecord, log_end: int) -> float:
+        metrics.batch(stage, stage.process(columns_of("sales", 0, [record], record.offset + 1), log_end), 0)
+        return read(VIEW_LAG)
+
+    event = DatumWriter(schema, 1).write({"shop": "a", "event_time": 0, "item": "tea"})
+    assert lag_after(PlainRecord(0, 10_000, b"a", event, ()), 1) == 90
+    assert lag_after(PlainRecord(1, 20_000, b"a", event, ()), 2) == 90
+    [mark] = stage.flush(Flush(FlushReason.END_OF_RUN)).marks
+    assert lag_after(PlainRecord(2, 30_000, mark.key, None, mark.headers), 4) == 70
+    assert lag_after(PlainRecord(3, 40_000, mark.key, None, mark.headers), 4) == 0
+    assert read(VIEW_FAILURES) == 2
