@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from fluvial.columnar.records import I64, Mask
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN
@@ -18,6 +19,7 @@ from fluvial.stream_apps.operators.views.kernels import Keys, sort_keys
 
 ADDED = 1
 REMOVED = -1
+_VARIABLE_TYPES = (pa.large_string(), pa.large_binary(), pa.string(), pa.binary())
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +64,26 @@ def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     if chosen.dtype == np.bool_:
         return rows if chosen.all() else rows.filter(pa.array(chosen))
     return rows.take(pa.array(chosen))
+
+
+def measure_rows(rows: pa.Table) -> int:
+    """Return about how many bytes rows have. Unlike Arrow's own sizes, it follows from their values alone."""
+    return sum(_measure_values(chunk) for column in rows.columns for chunk in column.chunks)
+
+
+def _measure_values(values: pa.Array) -> int:
+    kind = values.type
+    if pa.types.is_struct(kind):
+        return sum(map(_measure_values, values.flatten()))
+    size = 8 * len(values)
+    if pa.types.is_map(kind):
+        present = values.drop_null()
+        size += _measure_values(pa.ListArray.from_arrays(present.offsets, present.values).flatten())
+    elif pa.types.is_nested(kind):
+        size += _measure_values(values.flatten())
+    elif kind in _VARIABLE_TYPES:
+        size += pc.sum(pc.binary_length(values)).as_py() or 0
+    return size
 
 
 def starts_of(*ordered: I64) -> Mask:

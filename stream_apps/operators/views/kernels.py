@@ -7,11 +7,19 @@ from fluvial.columnar.records import I64
 from fluvial.compiling import allocating, inlined
 
 Keys = tuple[I64, I64, I64]
+_MOST_STRETCHES: int = 64
 
 
 def sort_keys(keys: Keys) -> I64:
     """Return the rows in the order of their keys; equal ones keep their order. Sorted stretches are only merged."""
-    order: I64 = _merge_sort(*map(read_only, keys))
+    scopes = keys[0]
+    if np.count_nonzero(scopes[1:] < scopes[:-1]) <= _MOST_STRETCHES:
+        order: I64 = _merge_sort(*map(read_only, keys))
+        return order
+    # NumPy sorts single words several times as fast. These have the high bits of the scope, and then the number of the row.
+    row_mask = (1 << len(scopes).bit_length()) - 1
+    order = np.sort(scopes & ~row_mask | np.arange(len(scopes))) & row_mask
+    order = order[_merge_sort(*(read_only(numbers[order]) for numbers in keys))]
     return order
 
 

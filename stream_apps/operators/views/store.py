@@ -6,7 +6,7 @@ left as they are instead: most reads skip them by their range of positions.
 """
 
 from collections.abc import Iterator, Sequence
-from itertools import pairwise
+from dataclasses import dataclass, field
 
 import numpy as np
 import pyarrow as pa
@@ -15,9 +15,16 @@ from fluvial.columnar.records import I64
 from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import SIGN
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.operators.views.changes import ADDED, REMOVED, consolidate, keys_of, numbers_of, take_rows
-from fluvial.stream_apps.operators.views.kernels import search_keys
+from fluvial.stream_apps.operators.views.changes import (
+    ADDED,
+    consolidate,
+    keys_of,
+    measure_rows,
+    numbers_of,
+    take_rows,
+)
 from fluvial.stream_apps.operators.views.regions import Regions
+from fluvial.stream_apps.operators.views.runs import KeyRange, Page, Run, divide_keys, find_slots, merge_range
 from fluvial.stream_apps.operators.views.segments import Segment, serialize_rows
 from fluvial.stream_apps.operators.views.workspace import Workspace
 
@@ -29,22 +36,20 @@ SMALL_ROWS = 1_000
 SEALED_ROWS = 32_000
 # All runs are merged when this share of their rows are removals.
 MOST_REMOVED_SHARE = 0.3
+# One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
+MERGE_STEP_BYTES = 128 << 20
+_LEAST_ID = -(1 << 63)
 
-_Key = tuple[int, ...]
 
+@dataclass(slots=True)
+class _Merge:
+    """Replaces the runs ``first`` to ``end`` − 1 after so many steps. Until then, reads and checkpoints use those."""
 
-class _Piece:
-    """A segment of a run, and what is known without opening it."""
-
-    def __init__(self, segment: Segment, rows: pa.Table) -> None:
-        keys = keys_of(rows)
-        self.segment = segment
-        self.rows = len(rows)
-        self.removals = int((numbers_of(rows, SIGN) == REMOVED).sum())
-        self.first_key: _Key = tuple(int(numbers[0]) for numbers in keys)
-        self.last_key: _Key = tuple(int(numbers[-1]) for numbers in keys)
-        self.least_position = int(keys[1].min())
-        self.greatest_position = int(keys[1].max())
+    first: int
+    end: int
+    steps: int
+    remaining: list[KeyRange] | None = None
+    merged: list[Page] = field(default_factory=list)
 
 
 class Store:
@@ -55,25 +60,30 @@ class Store:
         self.empty = schema.empty_table()
         self._workspace = workspace
         self._is_by_time = is_by_time
-        self._runs: list[list[_Piece]] = []
+        self._runs: list[Run] = []
+        self._long_merge: _Merge | None = None
+
+    @property
+    def segments(self) -> list[Segment]:
+        """All segments. Safe to read during a write."""
+        return [page.segment for page in _pages_of(self._runs[:])]
 
     @property
     def size_bytes(self) -> int:
         """The size of all segments."""
-        return sum(piece.segment.size_bytes for run in self._runs for piece in run)
+        return sum(segment.size_bytes for segment in self.segments)
 
     @property
-    def row_bytes(self) -> float:
+    def row_bytes(self) -> int:
         """The mean size of a row."""
-        return self.size_bytes / max(sum(piece.rows for run in self._runs for piece in run), 1)
+        return sum(run.value_bytes for run in self._runs) // max(sum(run.rows for run in self._runs), 1)
 
     def write(self, changes: pa.Table) -> pa.Table:
         """Apply changes, and return them consolidated."""
         changes = consolidate(changes.select(self.schema.names))
         if len(changes):
-            self._runs.append(self._cut(changes))
-            if (first := self._choose_merge()) < len(self._runs) - 1:
-                self.compact(first)
+            self._runs.append(Run(self._cut(changes)))
+            self._merge_if_due()
         return changes
 
     def read(self, regions: Regions, columns: Sequence[str] | None = None) -> pa.Table:
@@ -110,38 +120,48 @@ class Store:
             else Regions(regions.scopes, limits, regions.lasts)
         )
 
-    def scan(self, first_run: int = 0) -> Iterator[pa.Table]:
-        """Yield the net changes of the runs from one on, in their order and in parts of about a segment."""
-        pieces = [piece for run in self._runs[first_run:] for piece in run]
-        for begin, end in pairwise([None, *_choose_boundaries(pieces), None]):
-            parts = []
-            for piece in pieces:
-                if (begin is None or piece.last_key >= begin) and (end is None or piece.first_key < end):
-                    rows = piece.segment.open()
-                    parts.append(rows[_find_key(rows, begin, 0) : _find_key(rows, end, len(rows))])
-            if parts:
-                yield consolidate(pa.concat_tables(parts))
+    def scan(self, keys: KeyRange = (None, None)) -> Iterator[pa.Table]:
+        """Yield the rows in their order, in parts of about a segment. No output may depend on where these end."""
+        pages = [page for page in _pages_of(self._runs) if page.overlaps(keys)]
+        for part in divide_keys(pages, SEGMENT_BYTES, keys):
+            if len(rows := merge_range(pages, part, self.empty)):
+                yield rows
 
-    def compact(self, first_run: int = 0) -> None:
-        """Merge the runs from one on. After merging all, no segment has a removed row."""
-        merged = [piece for rows in self.scan(first_run) for piece in self._cut(rows)]
-        self._runs = self._runs[:first_run] + ([merged] if merged else [])
+    def read_in_parts(self, region: Regions, part_rows: int) -> Iterator[pa.Table]:
+        """Yield the rows of a single region, exactly so many at a time. The last part has the rest, and may be empty."""
+        [[scope], [first], [last]] = region.as_array().tolist()
+        rest = self.empty
+        for rows in self.scan(((scope, first, _LEAST_ID), (scope, last + 1, _LEAST_ID))):
+            rest = pa.concat_tables([rest, rows])
+            while len(rest) > part_rows:
+                yield rest[:part_rows].combine_chunks()
+                rest = rest[part_rows:]
+        yield rest.combine_chunks()
+
+    def compact(self) -> None:
+        """Merge all runs, so that no segment has a removed row."""
+        self._long_merge = None
+        self._advance(_Merge(0, len(self._runs), steps=1))
 
     def state(self) -> State:
         """Return the segments, for a checkpoint."""
-        return {
-            f"{run}.{number}": piece.segment.state()
-            for run, pieces in enumerate(self._runs)
-            for number, piece in enumerate(pieces)
+        state: State = {
+            f"{run_number}.{number}": page.segment.state()
+            for run_number, run in enumerate(self._runs)
+            for number, page in enumerate(run.pages)
         }
+        if (merge := self._long_merge) is not None:
+            state["merge"] = np.array([merge.first, merge.end, merge.steps], np.int64)
+        return state
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        runs: dict[int, list[_Piece]] = {}
-        for run, number in sorted(tuple(map(int, name.split("."))) for name in arrays):
+        runs: dict[int, list[Page]] = {}
+        for run, number in sorted(tuple(map(int, name.split("."))) for name in arrays if name != "merge"):
             segment = Segment.of_state(self._workspace, arrays[f"{run}.{number}"])
-            runs.setdefault(run, []).append(_Piece(segment, segment.open()))
-        self._runs = list(runs.values())
+            runs.setdefault(run, []).append(Page(segment, segment.open()))
+        self._runs = [Run(pages) for pages in runs.values()]
+        self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
 
     def _search(self, regions: Regions) -> Iterator[tuple[pa.Table, I64, I64, I64]]:
         """Yield for each segment with matches, oldest first: its rows, the numbers of regions, and where these begin and end."""
@@ -149,56 +169,67 @@ class Store:
             return
         least = int(regions.firsts.min())
         greatest = int(regions.lasts.max())
-        for piece in (piece for run in self._runs for piece in run):
-            if piece.greatest_position < least or piece.least_position > greatest:
+        slots = find_slots(regions.firsts, regions.lasts)
+        for page in _pages_of(self._runs):
+            if page.greatest_position < least or page.least_position > greatest or not page.slots & slots:
                 continue
-            first = int(regions.scopes.searchsorted(piece.first_key[0]))
-            nearby = regions[first : regions.scopes.searchsorted(piece.last_key[0], "right")]
+            first = int(regions.scopes.searchsorted(page.first_key[0]))
+            nearby = regions[first : regions.scopes.searchsorted(page.last_key[0], "right")]
             numbers = first + np.flatnonzero(
-                (nearby.lasts >= piece.least_position) & (nearby.firsts <= piece.greatest_position)
+                (nearby.lasts >= page.least_position) & (nearby.firsts <= page.greatest_position)
             )
             if len(numbers):
-                rows = piece.segment.open()
+                rows = page.segment.open()
                 begins, ends = regions[numbers].locate(keys_of(rows))
                 if (has_rows := ends > begins).any():
                     yield rows, numbers[has_rows], begins[has_rows], ends[has_rows]
 
-    def _cut(self, rows: pa.Table) -> list[_Piece]:
-        count = max(round(rows.get_total_buffer_size() / SEGMENT_BYTES), 1)
+    def _cut(self, rows: pa.Table) -> list[Page]:
+        count = max(round(measure_rows(rows) / SEGMENT_BYTES), 1)
         size = max(-(-len(rows) // count), 1)
         parts = [rows.slice(first, size) for first in range(0, len(rows), size)]
-        return [_Piece(Segment(self._workspace, serialize_rows(part)), part) for part in parts]
+        return [Page(Segment(self._workspace, serialize_rows(part)), part) for part in parts]
+
+    def _merge_if_due(self) -> None:
+        end = len(self._runs)
+        if (first := self._choose_merge()) < end - 1:
+            if self._long_merge is None:
+                steps = 1 + sum(run.value_bytes for run in self._runs[first:]) // MERGE_STEP_BYTES
+                self._long_merge = _Merge(first, end, steps)
+            else:
+                self._advance(_Merge(first, end, steps=1))
+        if self._long_merge is not None:
+            self._advance(self._long_merge)
+            if not self._long_merge.steps:
+                self._long_merge = None
+
+    def _advance(self, merge: _Merge) -> None:
+        pages = _pages_of(self._runs[merge.first : merge.end])
+        if merge.remaining is None:
+            merge.remaining = divide_keys(pages, SEGMENT_BYTES)
+        for _ in range(len(merge.remaining) // merge.steps):
+            merge.merged += self._cut(merge_range(pages, merge.remaining.pop(0), self.empty))
+        merge.steps -= 1
+        if not merge.steps:
+            self._runs[merge.first : merge.end] = [Run(merge.merged)] if merge.merged else []
 
     def _choose_merge(self) -> int:
         """Return the oldest run that should be merged with all newer ones."""
-        sizes = [sum(piece.rows for piece in run) for run in self._runs]
-        removals = [sum(piece.removals for piece in run) for run in self._runs]
-        if sum(removals) > MOST_REMOVED_SHARE * sum(sizes):
+        runs = self._runs
+        oldest = 0 if self._long_merge is None else self._long_merge.end
+        if not oldest and sum(run.removals for run in runs) > MOST_REMOVED_SHARE * sum(run.rows for run in runs):
             return 0
-        first = len(sizes) - 1
+        first = len(runs) - 1
         newer_rows = 0
-        for run in reversed(range(len(sizes))):
-            if self._is_by_time and sizes[run] >= SEALED_ROWS and 10 * removals[run] < sizes[run]:
+        for number in reversed(range(oldest, len(runs))):
+            run = runs[number]
+            if self._is_by_time and run.rows >= SEALED_ROWS and 10 * run.removals < run.rows:
                 break
-            if MERGE_FACTOR * sizes[run] <= newer_rows or sizes[run] + newer_rows <= SMALL_ROWS:
-                first = run
-            newer_rows += sizes[run]
+            if MERGE_FACTOR * run.rows <= newer_rows or run.rows + newer_rows <= SMALL_ROWS:
+                first = number
+            newer_rows += run.rows
         return first
 
 
-def _choose_boundaries(pieces: Sequence[_Piece]) -> list[_Key]:
-    """Return keys that divide segments into parts of about `SEGMENT_BYTES`, from a sample."""
-    samples_per_part = max(16, len(pieces) // 4)
-    samples: list[_Key] = []
-    for piece in pieces:
-        if count := piece.segment.size_bytes * samples_per_part // SEGMENT_BYTES:
-            numbers = (2 * np.arange(count) + 1) * piece.rows // (2 * count)
-            samples += zip(*(keys[numbers].tolist() for keys in keys_of(piece.segment.open())), strict=True)
-    return sorted(samples)[samples_per_part::samples_per_part]
-
-
-def _find_key(rows: pa.Table, key: _Key | None, default: int) -> int:
-    if key is None:
-        return default
-    scope, position, row_id = (np.array([part], np.int64) for part in key)
-    return int(search_keys(keys_of(rows), (scope, position, row_id))[0])
+def _pages_of(runs: Sequence[Run]) -> list[Page]:
+    return [page for run in runs for page in run.pages]

@@ -1,0 +1,151 @@
+"""Views in a worker's stages, without servers: ``view_stages.py cost|memory WORKLOAD RECORDS`` prints a result as JSON."""
+
+import json
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
+
+import numpy as np
+import processes
+from bench import Result
+from view_workloads import CHUNK, WORKLOADS, Log, require_equal, sum_hashes
+
+from fluvial.columnar.records import RecordColumns
+from fluvial.declare.pipelines import Declaration
+from fluvial.engine.flush import Flush, FlushReason
+from fluvial.library.events import encode_table_rows
+from fluvial.plan.graph import Catalog
+from fluvial.plan.views.nodes import SIGN
+from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.encoding import EncodedRecords, encode_output
+from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.views.workspace import open_workspace
+from fluvial.stream_apps.stage import PartitionStage
+from fluvial.testing.memory import ANY_TIME_MS, Deployment
+from fluvial.transport.dead_letters import DeadLetterLimit
+from fluvial.transport.messages import PlainRecord, columns_of
+
+# What one of four partitions gets between two refreshes, at 2,000 changes per second. Late events come singly.
+CHANGES_PER_REFRESH = 500
+REFRESHES = 40
+THREADS = 2
+
+
+class Stages:
+    """One partition of a table and of its view's topic. ``cpu_seconds`` counts decoding, computing and encoding."""
+
+    def __init__(self, log: Log) -> None:
+        self.log = log
+        self.records = 0
+        self.cpu_seconds = 0.0
+        self.checksum = 0
+        catalog = Catalog([Declaration.from_sql(log.workload.declarations)])
+        self._deployment = Deployment(catalog)
+        self._topic = catalog.tables[log.workload.table].topic
+        self._partitions = dict.fromkeys(self._deployment.schemas, 1)
+        self._stages = {
+            topic: PartitionStage(
+                plan,
+                0,
+                self._deployment.decoder(topic),
+                limit=DeadLetterLimit(ratio=0.5, run=1),
+                max_ahead_ms=0,
+                upstream_partitions=plan.upstream_partitions(self._partitions),
+                partitions=self._partitions,
+            )
+            for topic, plan in self._deployment.plans.items()
+        }
+
+    def send(self, count: int) -> None:
+        """Process the next records of the log, and refresh the view."""
+        topic = self._topic
+        for rows in self.log.read(self.records, self.records + count):
+            keys, values, _ = encode_table_rows(rows, self._deployment.schemas[topic], self._deployment.ids[topic])
+            offsets = self._stages[topic].next_offset + np.arange(len(rows))
+            times = np.full(len(rows), ANY_TIME_MS)
+            no_headers = np.full(len(rows), -1)
+            self._process(RecordColumns(topic, 0, offsets, times, keys, values, no_headers, int(offsets[-1]) + 1))
+        self.records += count
+        is_dirty = True
+        while is_dirty:
+            is_dirty = False
+            for stage in self._stages.values():
+                output = stage.flush(Flush(FlushReason.END_OF_RUN))
+                is_dirty |= bool(output.marks)
+                self._publish(stage, output, time.thread_time())
+
+    def _process(self, records: RecordColumns) -> None:
+        stage = self._stages[records.topic]
+        started = time.thread_time()
+        self._publish(stage, stage.process(records), started)
+
+    def _publish(self, stage: PartitionStage, output: StageOutput, started: float) -> None:
+        parts = encode_output(output, stage.plan, self._deployment.writers, self._partitions)
+        self.cpu_seconds += time.thread_time() - started
+        for changes in output.views:
+            self.checksum += sum_hashes(changes.rows, [column.name for column in changes.view.columns], SIGN)
+        for part in parts:
+            if isinstance(part, EncodedRecords) and part.topic in self._stages:
+                first = self._stages[part.topic].next_offset
+                records = [
+                    PlainRecord(offset, ANY_TIME_MS, record.key, record.value, record.headers)
+                    for offset, record in enumerate(part.records, first)
+                ]
+                self._process(columns_of(part.topic, 0, records, first + len(records)))
+
+
+def measure_cost(name: str, history: int) -> Result:
+    """Compare the CPU time of refreshes after a history and after a tenth of it. Both take turns."""
+    workload = WORKLOADS[name]
+    changes = 1 if workload.is_late else CHANGES_PER_REFRESH
+    # Whole minutes, so that the open window is the same in both.
+    tenth = max(history // 10 // CHUNK, 1) * CHUNK
+    short = Stages(Log(workload, tenth))
+    long = Stages(Log(workload, 10 * tenth))
+    figures = {}
+    for stages in (short, long):
+        stages.send(stages.log.history)
+        figures["records of the history per CPU second"] = stages.records / stages.cpu_seconds
+        stages.send(changes)
+        stages.cpu_seconds = 0.0
+    for stages in (short, long) * REFRESHES:
+        stages.send(changes)
+    peak_mb = processes.peak_mb("self")
+    for stages in (short, long):
+        require_equal(stages.checksum, stages.log.compute_view(0, stages.records))
+        figures[f"CPU ms for {changes} after {stages.log.history:,} records"] = 1000 * stages.cpu_seconds / REFRESHES
+    note = f"{long.cpu_seconds / short.cpu_seconds:.2f} × with ten times the history (target: 1.5); equals SQL"
+    return Result(name, REFRESHES * changes, long.cpu_seconds, long.cpu_seconds, peak_mb, note, figures=figures)
+
+
+def measure_memory(name: str, events: int) -> Result:
+    """Store events in two partitions at once, as a worker does. The view's windows must be minutes, which are checked in turn."""
+    log = Log(WORKLOADS[name], events // THREADS)
+
+    def fill(stages: Stages) -> None:
+        while (first := stages.records) < log.history:
+            stages.checksum = 0
+            stages.send(min(10 * CHUNK, log.history - first))
+            checksums[stages, first, stages.records] = stages.checksum
+
+    checksums: dict[tuple[Stages, int, int], int] = {}
+    partitions = [Stages(log) for _ in range(THREADS)]
+    started = time.perf_counter()
+    with ThreadPoolExecutor(THREADS) as pool:
+        list(pool.map(fill, partitions))
+        seconds = time.perf_counter() - started
+        peak_mb = processes.peak_mb("self")
+        # Both partitions have the same records.
+        parts = {(checksum, first, end) for (_, first, end), checksum in checksums.items()}
+        list(pool.map(lambda part: require_equal(part[0], log.compute_view(*part[1:])), parts))
+    settings = WorkerSettings()
+    cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
+    figures = {"bytes per event on disk": cache.budget.used_bytes / events}
+    cpu_seconds = sum(stages.cpu_seconds for stages in partitions)
+    return Result(name, events, seconds, cpu_seconds, peak_mb, f"{events:,} stored events; equals SQL", figures=figures)
+
+
+if __name__ == "__main__":
+    measure = {"cost": measure_cost, "memory": measure_memory}[sys.argv[1]]
+    print(json.dumps(asdict(measure(sys.argv[2], int(sys.argv[3])))))
