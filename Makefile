@@ -13,7 +13,7 @@ PROCESSES ?= 5
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
-.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-scale bench-api lock proto clean sbom
+.PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-views bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
@@ -134,6 +134,9 @@ bench-nexmark: $(VENV)/.wheel ## five queries of Nexmark, with fluvial and with 
 
 bench-costs: $(VENV)/.wheel ## benchmark of the worker with more keys, more partitions and other windows
 	$(BIN)/python tests/bench/run.py --costs
+
+bench-views: $(VENV)/.wheel ## benchmark of SQL views: throughput, latency, growth of costs and memory; needs 15 GB of disk
+	$(BIN)/python tests/bench/run.py --suite views
 
 bench-scale: $(VENV)/.wheel ## rebalances and a kill of three workers with two million sensors; needs 16 GB of memory
 	$(BIN)/python tests/bench/scale.py

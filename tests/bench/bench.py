@@ -78,6 +78,7 @@ class Sizes:
         nexmark_bids: the bids of Nexmark.
         join_events: the orders and payments of the stream join.
         json_orders: the records of the JSON topic.
+        view_records: the events or rows of views on servers. Their other cases have multiples.
         flink_slots: the numbers of slots that Flink tries. Live traffic only uses the last.
     """
 
@@ -89,6 +90,7 @@ class Sizes:
     nexmark_bids: int = 5_000_000
     join_events: int = 10_000_000
     json_orders: int = 5_000_000
+    view_records: int = 10_000_000
     flink_slots: tuple[int, ...] = (1, 2)
 
 

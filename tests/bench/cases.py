@@ -22,6 +22,7 @@ import lookup_versions
 import nexmark
 import processes
 import replay
+import views
 import visibility
 from bench import Bench, Result, result_of
 from releases import ENVIRONMENT, THIS_RELEASE
@@ -329,6 +330,21 @@ JSON_TOPICS = {
     "flink-json-orders": Case(json_topics.measure_flink, "json"),
 }
 
+VIEWS = {
+    "view-median": Case(views.measure_backfill, "views"),
+    "view-changing": Case(views.measure_changes, "views"),
+    "view-live-minute": Case(partial(views.measure_live, "live-minute", 5_000, 25), "views"),
+    "view-live-hour": Case(partial(views.measure_live, "live-hour", 5_000, 25), "views"),
+    "view-live-changing": Case(partial(views.measure_live, "live-changing", 2_000, 100), "views"),
+}
+for _name in ("median", "late", "changing", "totals", "lag", "interval-join", "key-join", "top"):
+    # With 0.25, a partition has as many rows as one of the four of view-changing.
+    _share = 0.25 if _name == "changing" else 0.12
+    VIEWS[f"view-cost-{_name}"] = Case(partial(views.measure_in_stages, "cost", _name, _share), "view-costs")
+VIEWS["view-memory"] = Case(partial(views.measure_in_stages, "memory", "median", 10), "view-memory")
+# In the middle of its window.
+SLOW_VIEWS = {"view-live-hour-median": Case(partial(views.measure_live, "live-hour-median", 5_000, 1_800), "views")}
+
 SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,
     "peers": PEERS,
@@ -337,5 +353,7 @@ SUITES: Mapping[str, Mapping[str, Case]] = {
     "nexmark": NEXMARK,
     "joins": JOINS,
     "json": JSON_TOPICS,
+    "views": VIEWS,
+    "slow-views": SLOW_VIEWS,
 }
 CASES: Mapping[str, Case] = {name: case for suite in SUITES.values() for name, case in suite.items()}

@@ -29,6 +29,7 @@ QUICK = Sizes(
     nexmark_bids=500_000,
     join_events=1_000_000,
     json_orders=1_000_000,
+    view_records=1_000_000,
 )
 
 
@@ -131,6 +132,11 @@ def _options() -> argparse.Namespace:
     add("--nexmark-bids", type=_positive, help=f"bids of Nexmark ({usual.nexmark_bids:,})")
     add("--join-events", type=_positive, help=f"orders and payments of the stream join ({usual.join_events:,})")
     add("--json-orders", type=_positive, help=f"records of the JSON topic ({usual.json_orders:,})")
+    add(
+        "--view-records",
+        type=_positive,
+        help=f"events or rows of views ({usual.view_records:,}); view-memory has 10 times",
+    )
     add("--flink-slots", type=_numbers, metavar="N,N", help="slots that Flink tries; the faster counts (1,2)")
     return parser.parse_args()
 

@@ -61,11 +61,13 @@ class Stages:
         """Process the next records of the log, and refresh the view."""
         topic = self._topic
         for rows in self.log.read(self.records, self.records + count):
-            keys, values, _ = encode_table_rows(rows, self._deployment.schemas[topic], self._deployment.ids[topic])
+            encoded = encode_table_rows(rows, self._deployment.schemas[topic], self._deployment.ids[topic])
             offsets = self._stages[topic].next_offset + np.arange(len(rows))
             times = np.full(len(rows), ANY_TIME_MS)
             no_headers = np.full(len(rows), -1)
-            self._process(RecordColumns(topic, 0, offsets, times, keys, values, no_headers, int(offsets[-1]) + 1))
+            self._process(
+                RecordColumns(topic, 0, offsets, times, encoded.keys, encoded.values, no_headers, int(offsets[-1]) + 1)
+            )
         self.records += count
         is_dirty = True
         while is_dirty:

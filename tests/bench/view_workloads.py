@@ -35,6 +35,8 @@ class Workload:
 
 _MEDIAN = """SELECT meter, time_bucket(INTERVAL 1 MINUTE, event_time) AS minute, median(power) AS typical,
     count(DISTINCT status) AS statuses FROM readings GROUP BY ALL"""
+_LIVE = """SELECT meter, time_bucket(INTERVAL 1 {}, event_time) AS started, {}(power) AS power, max(event_time) AS newest
+    FROM readings GROUP BY ALL"""
 WORKLOADS: Mapping[str, Workload] = {
     "median": Workload("readings", _MEDIAN),
     "late": Workload("readings", _MEDIAN, is_late=True),
@@ -56,6 +58,14 @@ WORKLOADS: Mapping[str, Workload] = {
         "orders", "SELECT a.id, a.amount, b.shop FROM orders AS a JOIN orders AS b ON b.id = a.id + 1"
     ),
     "top": Workload("orders", "SELECT id, amount FROM orders ORDER BY amount DESC, id LIMIT 10"),
+    # Their column ``newest`` shows which records have arrived.
+    "live-minute": Workload("readings", _LIVE.format("MINUTE", "median")),
+    "live-hour": Workload("readings", _LIVE.format("HOUR", "sum")),
+    "live-hour-median": Workload("readings", _LIVE.format("HOUR", "median")),
+    "live-changing": Workload(
+        "orders",
+        "SELECT shop, count(*) AS orders, sum(amount) AS total, max(revision) AS newest FROM orders GROUP BY ALL",
+    ),
 }
 
 
@@ -91,7 +101,7 @@ class Log:
             rows = f"""WITH log AS NOT MATERIALIZED ({rows})
                 FROM log WHERE revision IN (SELECT max(revision) FROM log GROUP BY id) AND NOT is_deleted"""
         elif self.workload.is_late:
-            rows = f"SELECT DISTINCT ON (meter, event_time) * FROM ({rows}) ORDER BY meter, event_time"
+            rows = f"SELECT DISTINCT ON (meter, event_time) * FROM ({rows})"
         with _database().cursor() as cursor:
             return cursor.sql(f"WITH {self.workload.table} AS ({rows}) {self.workload.select}").to_arrow_table()
 
