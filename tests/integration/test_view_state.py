@@ -1,0 +1,59 @@
+"""The rows of views are in Kafka, so neither the worker's disk nor the events are needed."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from confluent_kafka import OFFSET_END, TopicPartition
+from confluent_kafka.admin import AdminClient
+
+from fluvial.provision.topics import delete_topics
+from fluvial.stream_apps.checkpoints.segments import segment_topic
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
+from fluvial.transport.connection import librdkafka_config
+from support.view_deployments import deployed_views
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+NOON = datetime(2024, 3, 30, 12, tzinfo=UTC)
+PARTITIONS = range(2)
+SQL = """
+CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, pieces BIGINT)
+WITH (key = 'shop', time = 'event_time', identity = 'shop, event_time');
+CREATE MATERIALIZED VIEW total AS SELECT shop, sum(pieces) AS pieces, median(pieces) AS typical FROM sales GROUP BY ALL;
+"""
+
+
+def list_sales(first: int, end: int) -> list[dict]:
+    return [
+        {"shop": "abcdefg"[n % 7], "event_time": NOON + timedelta(seconds=n), "pieces": n} for n in range(first, end)
+    ]
+
+
+def test_total_survives_a_lost_disk_after_retention(cluster_settings, tmp_path):
+    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+        kafka = views.settings.kafka
+        segments = segment_topic(kafka.topic(checkpoint_topic(views.settings.worker.group)))
+
+        def list_pieces():
+            return sorted(read_topic(kafka, segments, dict.fromkeys(PARTITIONS, (0, None))))
+
+        views.publish("sales", list_sales(0, 8_000))
+        views.catch_up()
+        uploaded = list_pieces()
+        assert uploaded
+        admin = AdminClient(librdkafka_config(kafka))
+        ends = [TopicPartition(views.catalog.tables["sales"].topic, partition, OFFSET_END) for partition in PARTITIONS]
+        for deletion in admin.delete_records(ends).values():
+            deletion.result(60)
+
+        # No worker uses the files of another. Half of these events are repetitions.
+        views.publish("sales", list_sales(7_990, 8_010))
+        views.catch_up()
+        assert views.differences() == {}
+        assert list_pieces() == uploaded
+
+        delete_topics(admin, [segments])
+        views.commands.run("init")
+        failure = views.commands.run("run", "--until-caught-up", code=None)
+        assert "from offset 0" in failure.err
+        assert views.differences() == {}
