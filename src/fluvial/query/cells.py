@@ -21,8 +21,7 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.arrow import LazyKernel, arrow_array, arrow_type, spans_to_binary
 from fluvial.columnar.records import I64, U8, Mask, Spans
-from fluvial.declare.durations import DAY_MS
-from fluvial.query.plan import QueryError
+from fluvial.query.plan import DAY_MS, QueryError
 
 # Bytes per cell.
 _WIDTHS = {

@@ -76,8 +76,9 @@ MAX_READS = 10_000
 MAX_KEYS = 10_000
 
 Order = Literal["newest", "oldest"]
+DAY_MS = 86_400_000
 # The window length of a table, by the end of its name.
-_WINDOWS = {"second": 1_000, "minute": 60_000, "hour": 3_600_000, "day": 86_400_000}
+_WINDOWS = {"second": 1_000, "minute": 60_000, "hour": 3_600_000, "day": DAY_MS}
 
 
 class QueryError(FluvialError):

@@ -16,10 +16,9 @@ from fluvial.cassandra import prepare_cached
 from fluvial.columnar.records import Mask
 from fluvial.columnar.view_layout import EXACT, FIRST_MS, LAST_MS, NULL_KEY, PARTITION, ROW_ID
 from fluvial.columnar.view_values import key_cells, read_values
-from fluvial.declare.durations import DAY_MS
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query.cells import RawPage, decoded, execute_raw, time_bound
-from fluvial.query.plan import ALL_TIME, Query, QueryTable
+from fluvial.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
 from fluvial.query.reader import AHEAD_WITH_LIMIT, BATCH_BYTES, PAGE_ROWS, Page, pages_ahead
 from fluvial.query.tables import find_seen_hours
 

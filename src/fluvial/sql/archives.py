@@ -9,7 +9,9 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.archive.storage import ArchiveError, ArchiveFile
+from fluvial.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.columnar.arrow import UTC_MS
+from fluvial.columnar.view_layout import GENERATION
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError
@@ -80,14 +82,22 @@ class ArchivedEvents(Source):
 
     def __init__(self, location: str, name: str, topic: Topic, avro: Mapping[str, Any]) -> None:
         from fluvial.archive.events import column_name  # loads the decoder
+        from fluvial.avro.sql_arrow import sql_array
+        from fluvial.avro.sql_values import column_of
+        from fluvial.avro.tables import TableRules
 
         self._archive = ArchivedTopic(location, name, "events", f"fluvial archive {name} --to ARCHIVE --decoded")
-        types = {column_name(f["name"]): _event_type(field_type(avro, f["name"], name)) for f in avro["fields"]}
+        if table := TableRules.of(avro):
+            declared = {**table.types, TOMBSTONE: parse_sql_type("BOOLEAN")} if table.primary_key else table.types
+            types = {column_name(name): sql_array(column_of([], kind), kind).type for name, kind in declared.items()}
+            self.sql_types = {column_name(name): kind.name for name, kind in declared.items()}
+        else:
+            types = {column_name(f["name"]): _event_type(field_type(avro, f["name"], name)) for f in avro["fields"]}
         place = {"partition": pa.int32(), "offset": pa.int64(), "timestamp": UTC_MS}
         self.schema = pa.schema({name: kind for name, kind in types.items() if kind is not None} | place)
         self.key = (column_name(topic.key),) if topic.key else ()
         time = column_name(topic.event_time)
-        self.time = time if types.get(time) in (UTC_MS, _LOGICAL_TYPES["timestamp-micros"]) else None
+        self.time = time if isinstance(types.get(time), pa.TimestampType) else None
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """List the files."""
@@ -189,7 +199,7 @@ class ArchiveScan(Scan):
             if field is None or statistics is None or not statistics.has_min_max:
                 continue
             kind = schema.field(column.path_in_schema).type
-            if field.name == self._source.time:
+            if field.name == self._source.time and pa.types.is_temporal(kind):
                 bounds[field.name] = [_as_ms(raw, kind) for raw in (statistics.min_raw, statistics.max_raw)]
             elif field.name in self._source.key and kind == field.type:
                 bounds[field.name] = [statistics.min, statistics.max]
@@ -204,6 +214,25 @@ class ArchiveScan(Scan):
         if self._prefix:
             rows = rows.filter(has_prefix(rows[self._source.key[0]], self._prefix))
         return rows
+
+
+class NewestGenerationScan(ArchiveScan):
+    """Reads only the newest generation of a view. It replaces all earlier rows, which may have had other keys and columns."""
+
+    def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        """Yield the rows, file after file."""
+        generations = []
+        for partition, file in self._files:
+            advance(0)
+            with self._open(partition, file) as parquet:
+                column = [one.path for one in parquet.schema].index("generation")
+                groups = map(parquet.metadata.row_group, range(parquet.metadata.num_row_groups))
+                statistics = (group.column(column).statistics for group in groups)
+                generations.append(max((one.max for one in statistics if one and one.has_min_max), default=0))
+        newest = max(generations)
+        self._files = [file for file, generation in zip(self._files, generations, strict=True) if generation == newest]
+        for batch in super().batches(advance):
+            yield batch.filter(pc.equal(batch[GENERATION], newest))
 
 
 def _as_ms(raw: int, kind: pa.DataType) -> int:

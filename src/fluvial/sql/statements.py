@@ -155,7 +155,7 @@ def _not_reading() -> StatementError:
 
 def _windowed_table(function: str, arguments: list[Node]) -> str:
     """Return the table that a call reads. It must be a plain name, because DuckDB parses it again."""
-    table = next((one["expression"] for one in arguments if one.get("name", "").lower() in ("", "events")), {})
+    table: Node = next((one["expression"] for one in arguments if one.get("name", "").lower() in ("", "events")), {})
     name = ".".join(table.get("column_names", ())) or str(table.get("literal", {}).get("text", ""))
     if not name.isidentifier():
         raise StatementError(f"the first argument of {function} must name a table", hint="name a subquery with WITH")

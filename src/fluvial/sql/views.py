@@ -11,7 +11,7 @@ from fluvial.columnar.view_rows import store_keys
 from fluvial.columnar.view_values import read_values
 from fluvial.query import QueryTable
 from fluvial.query.plan import MAX_READS
-from fluvial.sql.archives import ArchivedTopic, ArchiveScan
+from fluvial.sql.archives import ArchivedTopic, NewestGenerationScan
 from fluvial.sql.conditions import ALWAYS, Alternative, Condition, KeyTest, any_of, listed_keys
 from fluvial.sql.demands import Demand
 from fluvial.sql.results import ResultScan, ResultTable
@@ -30,7 +30,10 @@ class ViewTable(ResultTable):
         assert table.layout is not None
         super().__init__(store, table, None)
         self.layout = table.layout
-        self.sql_types = dict(table.layout.columns)
+        # The text of a union or a variant does not say which type its value had.
+        self.sql_types = {
+            name: "VARCHAR" if "UNION(" in kind or "VARIANT" in kind else kind for name, kind in table.layout.columns
+        }
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """Find the partitions to read, or else plan to read the whole table."""
@@ -56,7 +59,7 @@ class ArchivedView(Source):
 
     internal = tuple(pa.schema({ROW: pa.string(), GENERATION: pa.int64(), OFFSET: pa.int64(), DELETED: pa.bool_()}))
     view = f"""FROM {{rows}} SELECT * EXCLUDE ({ROW}, {GENERATION}, {OFFSET}, {DELETED}) QUALIFY NOT {DELETED}
-        AND 1 = row_number() OVER (PARTITION BY {ROW} ORDER BY {GENERATION} DESC, {OFFSET} DESC, {DELETED} DESC)"""
+        AND 1 = row_number() OVER (PARTITION BY {ROW} ORDER BY {OFFSET} DESC, {DELETED} DESC)"""
 
     def __init__(self, location: str, topic: str, store: Store, table: QueryTable) -> None:
         self._archive = ArchivedTopic(location, topic, "results", f"fluvial archive --results {table.name}")
@@ -78,7 +81,7 @@ class ArchivedView(Source):
         in_files = {name: column_name(layout.fields[name]) for name in needed}
         in_files |= dict(zip((GENERATION, OFFSET), VERSION_FIELDS, strict=True))
         condition = _condition_on_cells(layout, demand.condition, "")
-        cells = ArchiveScan(self._archive, self, schema, condition, "", in_files)
+        cells = NewestGenerationScan(self._archive, self, schema, condition, "", in_files)
         return _ValueScan(layout, cells, [*names, ROW], permissions.prefix)
 
 

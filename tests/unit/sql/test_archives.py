@@ -13,6 +13,9 @@ from fluvial.archive.reader import ArchiveError
 from fluvial.archive.writer import PartitionWriter, RowFormat
 from fluvial.columnar.arrow import UTC_MS
 from fluvial.columnar.records import RecordColumns, Spans
+from fluvial.declare.pipelines import Declaration
+from fluvial.plan.graph import Catalog
+from fluvial.query.tables import describe_view
 from fluvial.settings import CassandraSettings, Settings, SqlSettings
 from fluvial.sql import Database, ForbiddenTableError, Options, TooMuchToReadError
 from fluvial.sql.results import table_schema
@@ -134,3 +137,32 @@ async def test_clients_do_not_see_the_folder_of_an_archive(database, table, stat
             response = await http.post("/v1/sql", json={"sql": f"FROM {table}"})
     assert response.status_code == status
     assert database.settings.events_archive not in response.text
+
+
+def test_a_view_has_the_newest_rows_of_its_newest_generation(tmp_path):
+    declarations = """
+        CREATE TABLE orders (id BIGINT PRIMARY KEY, amount DECIMAL(5, 2), parts STRUCT(name VARCHAR)[]);
+        CREATE MATERIALIZED VIEW amounts AS SELECT id, amount FROM orders;
+    """
+    catalog = Catalog([Declaration.from_sql(declarations)])
+    names = ("id", "amount", "fluvial_id", "generation", "source_offset", "fluvial_deleted")
+    records = [
+        (1, "9.00", 1, 0, 9, False),
+        (2, "1.00", 2, 1, 1, False),
+        (2, "2.00", 2, 1, 2, False),
+        (2, "2.00", 3, 1, 2, False),
+        (3, None, 4, 1, 3, True),
+        (3, "3.00", 4, 1, 2, False),
+    ]
+    rows = [dict(zip(names, record, strict=True), source_partition=0, fluvial_exact="{}") for record in records]
+    archive(tmp_path, "fluvial.amounts", "results", pa.Table.from_pylist(rows).schema, [rows[:1], rows])
+    store = MemoryStore({}, {"amounts": describe_view("k", "amounts", catalog.views[0].layout)})
+    settings = Settings(
+        cassandra=CassandraSettings(results_archive=str(tmp_path)), sql=SqlSettings(events_archive=str(tmp_path))
+    )
+
+    with Database(None, settings, catalog, store=store) as database:
+        assert database.query("FROM archived_amounts").to_pylist() == [{"id": 2, "amount": 2}] * 2
+        assert not database.query("FROM archived_amounts WHERE id = 1")
+        types = database.query("DESCRIBE events_orders")["column_type"].to_pylist()
+        assert types[:4] == ["BIGINT", "DECIMAL(5,2)", 'STRUCT("name" VARCHAR)[]', "BOOLEAN"]

@@ -1,0 +1,159 @@
+"""The rows that workers compute for views, through commands, library, API, MySQL protocol, archives and page."""
+
+import asyncio
+import json
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+
+import httpx
+import pytest
+from playwright.sync_api import expect
+
+from fluvial import Fluvial
+from support import mysql
+from support.chromium import chromium
+from support.deployment import configured
+from support.ports import PORTS
+from support.view_deployments import deployed_views
+from support.waiting import until
+
+__all__ = ["chromium"]
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+NOON = datetime(2024, 3, 30, 12, tzinfo=UTC)
+DECLARATIONS = """
+CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, item VARCHAR, price DECIMAL(8, 2))
+WITH (key = 'shop', time = 'event_time', identity = 'shop, event_time');
+
+CREATE MATERIALIZED VIEW shop_hour AS
+SELECT shop, date_trunc('hour', event_time) AS "timestamp", sum(price) AS revenue, count(*) AS final
+FROM sales GROUP BY ALL;
+
+CREATE MATERIALIZED VIEW rare AS SELECT item, sum(price) AS generation FROM sales GROUP BY ALL HAVING count(*) < 3;
+
+CREATE MATERIALIZED VIEW undated AS
+SELECT shop, if(item = 'tea', event_time::DATE, NULL) AS day, count(*) FROM sales GROUP BY ALL;
+"""
+
+
+def sale(shop, hour, item):
+    return {"shop": shop, "event_time": NOON + timedelta(hours=hour), "item": item, "price": hour + Decimal("0.10")}
+
+
+@pytest.fixture(scope="module")
+def views(cluster_settings, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("views")
+    archive = str(folder / "archive")
+    settings = configured(
+        cluster_settings,
+        cassandra={"results_archive": archive},
+        sql={"events_archive": archive},
+        api={"url": f"http://127.0.0.1:{PORTS.pick()}", "mysql_url": f"mysql://127.0.0.1:{PORTS.pick()}"},
+    )
+    with deployed_views(settings, folder, DECLARATIONS) as views:
+        views.publish("sales", [sale("a", 0, "tea"), sale("a", 1, None), sale("b", 2, "<b>jam")])
+        views.catch_up()
+        views.publish("sales", [sale("a", 2, "tea"), sale("a", 3, "tea"), sale("b", 4, None)])
+        views.catch_up()
+        yield views
+
+
+@pytest.fixture(scope="module")
+def api(views):
+    with views.commands.started("api"), httpx.Client(base_url=views.settings.api.url, timeout=60) as client:
+
+        def is_serving():
+            try:
+                return client.get("/v1/tables").is_success
+            except httpx.TransportError:
+                return False
+
+        until(is_serving, 180)
+        yield client
+
+
+def csv_lines(views, *arguments):
+    return sorted(views.commands.run(*arguments, "--format", "csv").out.splitlines()[1:])
+
+
+def test_commands_and_library(views):
+    assert csv_lines(views, "query", "rare") == ['"<b>jam",2.10', ",5.20"]
+    assert csv_lines(views, "query", "shop_hour", "b", "--latest", "1") == ['"b","2024-03-30T16:00:00.000Z",4.10,1']
+    local = ("--zone", "America/New_York", "--from", "2024-03-30", "--to", "2024-03-31")
+    assert csv_lines(views, "query", "undated", "a", *local) == ['"a","2024-03-30",3']
+    assert csv_lines(views, "series", "rare") == ['"(null)",,', '"<b>jam",,']
+    assert csv_lines(views, "sql", "FROM undated WHERE shop = 'b'") == ['"b",,2']
+    assert views.commands.run("plot", "shop_hour", "a", "--key", "b").out.count("revenue") == 2
+    assert "count_star()" in views.commands.run("plot", "undated", "a").out
+    assert "no time column" in views.commands.run("plot", "rare", code=1).err
+    assert "no time column" in views.commands.run("query", "rare", "--from", "-1h", code=1).err
+    assert "windows" in views.commands.run("query", "shop_hour", "a", "--from", "-1h", "--fill", "zero", code=1).err
+
+    async def query():
+        async with Fluvial(settings=views.settings) as app:
+            return await app.query("rare", None)
+
+    assert asyncio.run(query()).to_pylist() == [{"item": None, "generation": Decimal("5.20")}]
+
+
+def test_archives_have_the_valid_rows_and_the_events(views):
+    views.commands.run("archive", "--results", "rare", "--results", "shop_hour", "--results", "undated")
+    views.commands.run("archive", "sales", "--decoded", "--to", views.settings.sql.events_archive)
+    for table in (
+        "rare",
+        "shop_hour WHERE shop = 'a' AND \"timestamp\" > '2024-03-30 13:00'",
+        "undated WHERE day > '2024-01-01'",
+    ):
+        assert csv_lines(views, "sql", f"FROM archived_{table}") == csv_lines(views, "sql", f"FROM {table}") != []
+    statement = "SELECT price::VARCHAR, typeof(price) FROM events_sales WHERE event_time > '2024-03-30 15:00'"
+    assert csv_lines(views, "sql", statement) == ['"4.10","DECIMAL(8,2)"']
+
+
+def test_the_api_and_the_mysql_protocol(views, api):
+    first = api.get("/v1/query?table=rare&limit=1").json()
+    second = api.get("/v1/query", params={"table": "rare", "limit": 1, "cursor": first["next"]}).json()
+    assert sorted(row["generation"] for row in first["rows"] + second["rows"]) == [2.1, 5.2]
+    assert second["next"] is None
+    (series,) = api.get("/v1/query?table=shop_hour&key=a&format=columns").json()["series"]
+    assert series["columns"]["timestamp"][0] == NOON.timestamp() * 1000
+    with mysql.connect(httpx.URL(views.settings.api.mysql_url).port) as connection:
+        assert mysql.fetch(connection, "SELECT * FROM rare WHERE item IS NULL") == [(None, 5.2)]
+        assert mysql.fetch(connection, "SHOW COLUMNS FROM rare")[1][:2] == ("generation", "double")
+
+
+@pytest.mark.parametrize("keys", ["", "&key=tea&key=(null)"])
+def test_live_rows_and_deletions_add_up_to_the_table(api, keys):
+    rows = {}
+    deleted = []
+    with api.stream("GET", f"/v1/live?table=rare{keys}", headers={"Last-Event-ID": "0:0"}) as response:
+        lines = response.iter_lines()
+        for line in iter(lines.__next__, "event: ping"):
+            if line.startswith("event: "):
+                row = json.loads(next(lines).removeprefix("data: "))
+                if line == "event: row":
+                    rows[row["fluvial_row"]] = row["generation"]
+                else:
+                    deleted.append(row["item"])
+                    rows.pop(row["fluvial_row"], None)
+    stored = api.get(f"/v1/query?table=rare{keys}&columns=generation,fluvial_row").json()["rows"]
+    assert rows == {row["fluvial_row"]: row["generation"] for row in stored}
+    assert set(deleted) == {"tea"}
+
+
+def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
+    with chromium.new_context(base_url=str(api.base_url)) as context:
+        page = context.new_page()
+        errors = []
+        page.on("pageerror", errors.append)
+        page.goto("/")
+        expect(page.locator(".definition")).to_contain_text("sum(price) AS revenue")
+        expect(page.locator(".result tbody tr")).to_have_count(4)
+        expect(page.locator("canvas")).to_have_count(2)
+        page.get_by_label("Zoom in").click()
+        expect(page.locator(".result tbody tr")).to_have_count(2)
+        page.locator("select[name=table]").select_option("rare")
+        expect(page.locator(".bars")).to_contain_text("<b>jam")
+        expect(page.locator(".live")).to_have_text("Live")
+        page.locator("nav a", has_text="Pipeline").click()
+        expect(page.locator(".node.view")).to_have_count(3)
+    assert errors == []
