@@ -1,88 +1,353 @@
-"""Rows with every type that a SQL table can have, and their way from records to DuckDB."""
+"""Result tables in memory for SQL, random rows and statements for them, and what DuckDB returns over complete tables."""
 
-from datetime import UTC, date, datetime, time
-from decimal import Decimal
+import itertools
+import random
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta
+from pathlib import Path
+from typing import Any
+from zlib import crc32
 
-import numpy as np
+import duckdb
+import pyarrow as pa
+from hypothesis import strategies as st
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import DatumWriter, StaticSchemas
-from fluvial.avro.sql_types import TIMESTAMPTZ
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import RecordColumns
-from fluvial.declare.views import SqlColumn, SqlTable
-from fluvial.plan.views.table_schemas import table_schema
-from fluvial.stream_apps.operators.views.decoding import events_to_arrow
-from fluvial.stream_apps.operators.views.workspace import open_workspace
+from fluvial.api.access import series_by_id
+from fluvial.api.context import Api
+from fluvial.api.statements import StatementRunner
+from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.plan.graph import Catalog
+from fluvial.query import Page, Query, QueryTable, key_text, parse_key
+from fluvial.query.tables import SCHEMA, SHARDS
+from fluvial.settings import Settings, SqlSettings, WorkerSettings
+from fluvial.sql import Database
+from fluvial.sql.results import table_schema
+from fluvial.sql.store import SERIES_SCHEMA, Partitions, Reading, SeriesFilter
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.web.keys import Grant
+from support.api import FakeReader, create_api
 
-MOMENT = datetime(2026, 3, 1, 12, 0, 0, 123456, UTC)
-AN_UUID = "0f8fad5b-d9cb-469f-a165-70867728950e"
-SCALARS = {
-    "BOOLEAN": [False, True],
-    "TINYINT": [-128, 127],
-    "SMALLINT": [-(2**15), 2**15 - 1],
-    "INTEGER": [-(2**31), 2**31 - 1],
-    "BIGINT": [-(2**63), 2**63 - 1],
-    "UTINYINT": [0, 255],
-    "USMALLINT": [0, 2**16 - 1],
-    "UINTEGER": [0, 2**32 - 1],
-    "UBIGINT": [Decimal(0), Decimal(2**64 - 1)],
-    "HUGEINT": [Decimal(1 - 10**38), Decimal(10**38 - 1)],
-    "FLOAT": [-0.5, 1.25],
-    "DOUBLE": [0.1, 1e308],
-    "DECIMAL(4,2)": [Decimal("-99.99"), Decimal("1.28")],
-    "DECIMAL(38,10)": [Decimal("-0.0000000001"), Decimal("1234567890123456789012345678.0123456789")],
-    "VARCHAR": [" e\u0301", "ü"],
-    "JSON": ["[1]", '{"a":null}'],
-    "UUID": [AN_UUID, AN_UUID.replace("0", "f")],
-    "BLOB": [b"\0", b"\xff"],
-    "DATE": [date.min, date.max],
-    "TIME": [time.min, time.max],
-    "TIMESTAMP": [datetime(1900, 1, 1), MOMENT.replace(tzinfo=None)],
-    TIMESTAMPTZ: [datetime(1969, 12, 31, 23, 59, 59, 999999, UTC), MOMENT],
+Row = dict[str, Any]
+
+ENERGY = str(Path(__file__).parents[2] / "examples/energy/declaration.py")
+# The rows span the change to summer time in Europe, and the end of a month.
+START = datetime(2026, 3, 28, tzinfo=UTC)
+SENSORS = ("a/1", "a/2", "A/1", "a,b", "a%2C", "b/1", "b'1", "ä", "")
+METRICS = ("heat", "rain")
+_TYPES = {"count": "bigint", "machine": "bigint", "final": "boolean", "mean": "double", "used": "double"}
+_TYPES |= {"window_start": "timestamp", "window_end": "timestamp", "day": "date", "month": "date"}
+_TYPES |= {"generation": "int", "source_partition": "int", "source_offset": "bigint", "duplicates": "bigint"}
+_ORIGIN = "duplicates final generation source_partition source_offset"
+
+
+def _table(name: str, key: str, bucket: Any, then: str = "", values: str = "count mean") -> QueryTable:
+    names = f"{key} {bucket or ''} window_start {then} window_end {values} {_ORIGIN}".split()
+    columns = tuple((column, _TYPES.get(column, "text")) for column in names)
+    return QueryTable("k", name, columns[: len(key.split())], bucket, "window_start", columns, tuple(then.split()))
+
+
+TABLES = {
+    table.name: table
+    for table in (
+        _table("alerts", "rule", "day", "key", "pipeline"),
+        _table("fleet_hour", "", "month"),
+        _table("machine_hour", "machine", "day"),
+        _table("meter_day", "meter", "month", values="used"),
+        _table("sensor_hour", "sensor_id metric", "month"),
+        _table("sensor_latest", "sensor_id metric", None),
+        _table("sensor_minute", "sensor_id metric", "day"),
+        _table("site_day", "site", "day", "sensor_id metric"),
+    )
 }
-VALUES = {
-    **{name: [*values, None] for name, values in SCALARS.items()},
-    **{f"{name}[]": [[*values, None], [], None] for name, values in SCALARS.items()},
-    "INTEGER[][]": [[[1, None], None, []], [], None],
-    'STRUCT("day" DATE, b DECIMAL(4,2)[])': [{"day": date.max, "b": [Decimal(1)]}, {"day": None, "b": None}, None],
-    "MAP(VARCHAR, BIGINT)": [{"a": 2**63 - 1, "b": None}, {}, None],
-}
-COLUMNS = tuple(SqlColumn(f"c{number}", name) for number, name in enumerate(VALUES))
-ROWS = [{column.name: VALUES[column.type][row] for column in COLUMNS} for row in range(3)]
-EVENT_TIME = SqlColumn("moment", TIMESTAMPTZ, is_nullable=False)
 
 
-def workspace():
-    return open_workspace("", 256, 256)
+def row_of(start: datetime, length: timedelta = timedelta(minutes=1), **values: Any) -> Row:
+    """Return a final row."""
+    origin = {"duplicates": 0, "final": True, "generation": 0, "source_partition": 0, "source_offset": 1}
+    return {"window_start": start, "window_end": start + length, **origin, **values}
 
 
-def table_of(*columns, **options):
-    return SqlTable("t", "t", columns, **options)
+def random_rows(seed: int = 1) -> dict[str, list[Row]]:
+    """Return sparse rows of all `TABLES` in six days. Many are at the edges of buckets."""
+    rng = random.Random(seed)
+
+    def rows(keys: Iterable[Row], step: timedelta, most: int) -> Iterator[Row]:
+        per_day = timedelta(days=1) // step
+        for key in keys:
+            days = rng.sample(range(6), rng.randint(1, 6))
+            steps = {
+                rng.choice(days) * per_day + rng.choice([0, per_day - 1, rng.randrange(per_day)]) for _ in range(most)
+            }
+            for n in sorted(steps):
+                mean = rng.choice([None, rng.randrange(-40, 40) / 4, rng.randrange(-40, 40) / 4])
+                yield row_of(START + n * step, step, **key, count=rng.randrange(1, 9), mean=mean)
+
+    series = [{"sensor_id": sensor, "metric": metric} for sensor, metric in itertools.product(SENSORS, METRICS)][:-1]
+    minute, hour, day = timedelta(minutes=1), timedelta(hours=1), timedelta(days=1)
+    alerts = [
+        {"rule": rule, "key": key_text([s["sensor_id"], "heat"]), "pipeline": pipeline}
+        for s in series[::2]
+        for rule, pipeline in (("hot", "sensor_minute"), ("busy", "site_day"))
+    ]
+    berlin = {d: datetime(2026, 3, d, 23 if d < 29 else 22, tzinfo=UTC) for d in range(26, 32)}
+    return {
+        "alerts": list(rows(alerts, minute, 2)),
+        "fleet_hour": list(rows([{}], hour, 30)),
+        "machine_hour": list(rows([{"machine": n} for n in (-1, 0, 7, 10, 2**40)], hour, 8)),
+        "meter_day": [
+            row_of(berlin[d], berlin.get(d + 1, berlin[d] + day) - berlin[d], meter="flat-1", used=float(n))
+            for n, d in enumerate((26, 27, 28, 30, 31), 1)
+        ],
+        "sensor_hour": list(rows(series, hour, 10)),
+        "sensor_latest": list(rows(series, minute, 1)),
+        "sensor_minute": list(rows(series, minute, 14)),
+        "site_day": list(rows([{"site": f"site-{n % 2}", **s} for n, s in enumerate(series)], day, 3)),
+    }
 
 
-def records_of(values, keys=None):
-    offsets = np.arange(len(values))
-    spans = spans_from_strings([*(keys or [None] * len(values)), *values])
-    no_headers = np.full(len(values), -1)
-    return RecordColumns(
-        "t", 0, offsets, 1_000 - offsets, spans[: len(values)], spans[len(values) :], no_headers, len(values)
+def bucket_of(table: QueryTable, row: Row) -> date | None:
+    """Return the bucket of a row."""
+    day = row[table.time].astimezone(UTC).date()
+    return {None: None, "day": day, "month": day.replace(day=1)}[table.bucket]
+
+
+def catalogue_of(table: QueryTable, rows: Iterable[Row]) -> list[Row]:
+    """Return the entries that a sink writes for some rows."""
+    hours: dict[str, list[datetime]] = {}
+    for row in rows:
+        hour = row[table.time].replace(minute=0, second=0, microsecond=0)
+        hours.setdefault(key_text([row[name] for name, _ in table.key]), []).append(hour)
+    return [{"key": key, "first_seen": min(times), "last_seen": max(times)} for key, times in hours.items()]
+
+
+@dataclass
+class MemoryStore:
+    """Implements `fluvial.sql.store.Store`. It returns nothing that was not requested, and records the requests."""
+
+    rows: Mapping[str, Sequence[Row]]
+    definitions: Mapping[str, QueryTable] = field(default_factory=lambda: TABLES)
+    partitions: list[tuple[Any, ...]] = field(default_factory=list)
+    columns: set[str] = field(default_factory=set)
+    listings: list[SeriesFilter] = field(default_factory=list)
+    rows_read: int = 0
+
+    def tables(self) -> Sequence[QueryTable]:
+        return list(self.definitions.values())
+
+    def series(self, table: QueryTable, selection: SeriesFilter) -> Iterator[pa.Table]:
+        self.listings.append(selection)
+        entries = catalogue_of(table, self.rows[table.name])
+        if selection.keys is not None:
+            yield pa.Table.from_pylist([e for e in entries if e["key"] in selection.keys], SERIES_SCHEMA)
+            return
+        entries = [e for prefix in selection.prefixes for e in entries if e["key"].startswith(prefix)]
+        for shard in range(SHARDS):
+            yield pa.Table.from_pylist(
+                [e for e in entries if crc32(e["key"].encode()) % SHARDS == shard], SERIES_SCHEMA
+            )
+
+    def count(self, table: QueryTable, partitions: Sequence[Partitions]) -> int:
+        return sum(len(self._rows(table, group)) for group in partitions)
+
+    def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
+        self.columns |= set(reading.columns)
+        for group in partitions:
+            rows = self._rows(reading.table, group)
+            self.partitions += [(reading.table.name, *key, group.bucket) for key in group.keys]
+            self.rows_read += len(rows)
+            reading.done(len(group.keys))
+            batch = pa.RecordBatch.from_pylist(rows, table_schema(reading.table))
+            yield batch.select(reading.columns or [reading.table.time])
+
+    def pages(self, query: Query) -> Iterator[Page]:
+        return FakeReader({name: list(rows) for name, rows in self.rows.items()}).pages(query, None)
+
+    def forget(self) -> None:
+        """Forget the requests so far."""
+        self.partitions, self.columns, self.listings, self.rows_read = [], set(), [], 0
+
+    def _rows(self, table: QueryTable, group: Partitions) -> list[Row]:
+        keys = set(group.keys)
+        assert len({(*key[: group.varying], *key[group.varying + 1 :]) for key in keys}) == 1
+        return [
+            row
+            for row in self.rows[table.name]
+            if tuple(row[name] for name, _ in table.key) in keys
+            and bucket_of(table, row) == group.bucket
+            and (table.bucket is None or group.begin <= ms_from_datetime(row[table.time]) < group.end)
+        ]
+
+
+def energy_catalog() -> Catalog:
+    """Return the shipped pipelines and those of the energy example."""
+    return load_catalog(Settings(worker=WorkerSettings(declarations=ENERGY)))
+
+
+def memory_database(store: MemoryStore, **limits: Any) -> Database:
+    """Return a database of tables in memory; ``limits`` are settings of the section ``sql``."""
+    return Database(None, Settings(sql=SqlSettings(**limits)), energy_catalog(), store=store)
+
+
+class CompleteTables:
+    """DuckDB with all rows, and without its optimizer, whose decisions the product relies on."""
+
+    def __init__(self, rows: Mapping[str, Sequence[Row]]) -> None:
+        self._connection = duckdb.connect(config={"threads": 1})
+        for name, table in TABLES.items():
+            self._connection.register("rows", pa.Table.from_pylist(rows[name], table_schema(table)))
+            self._connection.execute(f"CREATE TABLE {name} AS FROM rows")
+        self._connection.execute("PRAGMA disable_optimizer")
+
+    def query(self, statement: str, zone: str) -> pa.Table:
+        """Return the result of a statement."""
+        self._connection.execute(f"SET TimeZone = '{zone}'")
+        return self._connection.sql(statement).to_arrow_table()
+
+
+def unordered(rows: pa.Table) -> list[str]:
+    """Return rows in a form that is equal if they are, in any order. Sums of integers may have different types."""
+    columns = [c.cast(pa.int64()) if pa.types.is_decimal(c.type) else c for c in rows.columns]
+    return sorted(map(repr, zip(*(column.to_pylist() for column in columns), strict=True)))
+
+
+def _literal(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
+def _one_of(*templates: str, **parts: st.SearchStrategy[str]) -> st.SearchStrategy[str]:
+    return st.builds(lambda template, **values: template.format(**values), st.sampled_from(templates), **parts)
+
+
+_COMPARISONS = st.sampled_from(["=", "=", "<", "<=", ">", ">=", "<>"])
+_IDS = st.sampled_from([*SENSORS, "a", "a/", "b", "none"]).map(_literal)
+_DAYS = st.integers(-1, 6).map(lambda n: f"{START + timedelta(days=n):%Y-%m-%d}")
+_TIMES = _one_of(
+    "'{day}'",
+    "DATE '{day}'",
+    "'{day} 00:00:00Z'",
+    "'{day} 23:59:00Z'",
+    "'{day} 00:00:00.0004Z'",
+    "TIMESTAMP '{day} 01:00'",
+    "TIMESTAMPTZ '{day} 00:00:00Z' - INTERVAL 1 MINUTE",
+    "TIMESTAMPTZ '{day} 00:00:00Z' - INTERVAL 1 MICROSECOND",
+    "now() + INTERVAL 100 YEAR",
+    "'-infinity'",
+    "NULL",
+    day=_DAYS,
+)
+
+
+def conditions(alias: str) -> st.SearchStrategy[str]:
+    """Return conditions on a table of sensors."""
+    simple = _one_of(
+        *["{t}.window_start {op} {time}", "{t}.sensor_id {op} {id}"] * 3,
+        "{time} {op} {t}.window_start",
+        "{t}.window_start BETWEEN {time} AND {other_time}",
+        "{t}.window_start IN ({time}, {other_time})",
+        "{t}.window_start::DATE {op} '{day}'",
+        "{t}.window_start::TIMESTAMP {op} '{day} 01:59'",
+        "date_trunc('day', {t}.window_start) {op} '{day}'",
+        "{t}.window_start + INTERVAL 1 DAY {op} {time}",
+        "{t}.window_end {op} {time}",
+        "{id} {op} {t}.sensor_id",
+        "{t}.sensor_id IN ({id}, {other_id})",
+        "{t}.sensor_id IN ({id}, NULL, 'p', 'q', 'r', 's', 't', {other_id})",
+        "{t}.sensor_id NOT IN ({id}, {other_id})",
+        "{t}.sensor_id BETWEEN {id} AND {other_id}",
+        "{t}.sensor_id LIKE {id} || '%'",
+        "{t}.sensor_id LIKE '%' || {id}",
+        "{t}.sensor_id LIKE 'a_1'",
+        "{t}.sensor_id ILIKE 'a/%'",
+        "contains({t}.sensor_id, {id})",
+        "contains({id}, {t}.sensor_id)",
+        "starts_with({t}.sensor_id, {id})",
+        "regexp_full_match({t}.sensor_id, 'a/[12]')",
+        "{t}.sensor_id {op} {id} COLLATE NOCASE",
+        "{t}.sensor_id COLLATE NOCASE IN ({id}, {other_id})",
+        "lower({t}.sensor_id) = {id}",
+        "{t}.sensor_id IS NOT DISTINCT FROM {id}",
+        "{t}.sensor_id IS NULL",
+        "({t}.sensor_id, {t}.metric) IN (({id}, 'heat'), ({other_id}, 'rain'))",
+        "{t}.sensor_id = {id} AND {t}.metric = 'heat'",
+        "{t}.metric {op} 'heat'",
+        "{t}.mean {op} 0",
+        "{t}.mean IS NULL",
+        "{t}.mean BETWEEN '-inf' AND 'nan' AND {t}.metric <> 'nan'",
+        "{t}.count {op} 4",
+        "{t}.sensor_id IN (SELECT sensor_id FROM sensor_latest WHERE mean > 0 AND sensor_id {op} {id})",
+        t=st.just(alias),
+        op=_COMPARISONS,
+        time=_TIMES,
+        other_time=_TIMES,
+        day=_DAYS,
+        id=_IDS,
+        other_id=_IDS,
+    )
+    combined = ("({a} AND {b})", "({a} AND {b})", "({a} OR {b})", "NOT ({a})")
+    return st.recursive(simple, lambda inner: _one_of(*combined, a=inner, b=inner), max_leaves=4)
+
+
+def statements() -> st.SearchStrategy[str]:
+    """Return statements whose conditions can be applied early, and those where that would change the result."""
+    tables = st.sampled_from(["sensor_minute", "sensor_hour", "sensor_latest", "site_day"])
+    return _one_of(
+        *["SELECT * FROM {x} a WHERE {a}"] * 3,
+        "SELECT count(*) FROM {x} a WHERE {a}",
+        "SELECT metric, sum(count), min(mean), max(window_start) FROM {x} a WHERE {a} GROUP BY ROLLUP (metric)",
+        "SELECT sensor_id, COLUMNS('^(mean|count)$') FROM (FROM {x} b WHERE {b}) a WHERE {a}",
+        "SELECT a.count, b.mean FROM {x} a {join} JOIN {y} b USING (sensor_id, metric) WHERE {a}",
+        "SELECT a.count, b.mean FROM {x} a {join} JOIN {y} b ON a.sensor_id = b.sensor_id AND {b} WHERE {a}",
+        "SELECT a.mean, b.count FROM {x} a {join} JOIN {y} b ON a.window_start = b.window_start WHERE {a} AND {b}",
+        "SELECT a.count, b.window_start FROM {x} a ASOF JOIN {y} b USING (sensor_id, metric, window_start) WHERE {a} AND {b}",
+        "SELECT mean FROM {x} a WHERE {a} UNION ALL SELECT mean FROM {x} b WHERE {b}",
+        "SELECT sensor_id FROM {x} a WHERE {a} EXCEPT SELECT sensor_id FROM {y} b WHERE {b}",
+        "WITH h AS (FROM {x}) SELECT count FROM h a WHERE {a} UNION ALL SELECT count FROM h b WHERE {b}",
+        "WITH {y} AS (FROM {x} b WHERE {b}) SELECT mean, window_start FROM {y} a WHERE {a}",
+        "FROM (SELECT *, lag(mean) OVER (PARTITION BY sensor_id, metric ORDER BY window_start) FROM {x}) a WHERE {a}",
+        "SELECT mean FROM {x} a WHERE {a} QUALIFY 1 = row_number() OVER (PARTITION BY sensor_id, metric ORDER BY window_start)",
+        "SELECT count FROM (FROM {x} ORDER BY window_start, sensor_id, metric LIMIT 20) a WHERE {a}",
+        "SELECT count FROM (SELECT * REPLACE (window_end AS window_start, metric AS sensor_id) FROM {x}) a WHERE {a}",
+        "SELECT count FROM {x} a WHERE NOT EXISTS (FROM {y} b WHERE b.sensor_id = a.sensor_id AND {b}) AND {a}",
+        "SELECT count FROM {x} a WHERE mean > (SELECT min(mean) FROM {x} b WHERE b.metric = a.metric AND {b}) AND {a}",
+        "SELECT count FROM {x} a WHERE sensor_id NOT IN (SELECT if(mean NOT NULL, sensor_id, NULL) FROM {y} b WHERE {b})",
+        "SELECT count(mean), count(*), sum(count + 1) FROM {x} a WHERE {a}",
+        "SELECT a FROM {x} a WHERE {a}",
+        "FROM machine_hour WHERE machine {op} {number} AND window_start {op} {time}",
+        "FROM machine_hour WHERE machine IN ({number}, 7) OR machine::VARCHAR LIKE '1%'",
+        "FROM machine_hour WHERE machine IN ({number}, 10)",
+        "FROM fleet_hour WHERE window_start {op} {time}",
+        "FROM alerts WHERE rule {op} 'hot' AND window_start {op} {time} AND key LIKE 'a%'",
+        x=tables,
+        y=tables,
+        a=conditions("a"),
+        b=conditions("b"),
+        join=st.sampled_from(["", "LEFT", "RIGHT", "FULL"]),
+        op=_COMPARISONS,
+        number=st.sampled_from(["-1", "7", "7.5", "'10'", "1099511627776", "99999999999999999999"]),
+        time=_TIMES,
     )
 
 
-def decode(table, values, keys=None, writer=None):
-    schema = table_schema(table)
-    return Decoder(schema, StaticSchemas({1: writer or schema})).decode(records_of(values, keys))
+def sql_api(
+    database: Database, store: MemoryStore, grants: Mapping[str, Grant] | None, pool: ThreadPoolExecutor
+) -> Api:
+    """Return an API with SQL over tables in memory. ``grants`` are by key; None: it needs no keys."""
+    catalog = energy_catalog()
+    reader = StoreReader({name: list(rows) for name, rows in store.rows.items()})
+    api = create_api(reader, grants=None if grants is None else grants.get, by_id=series_by_id(catalog, ""), pool=pool)
+    api.sql, api.windows = StatementRunner(database), {p.table.name: p.window for p in catalog.pipelines}
+    return api
 
 
-def write(schema, rows):
-    return list(map(DatumWriter(schema, 1).write, rows))
+class StoreReader(FakeReader):
+    """Reads `TABLES` for the routes of rows."""
 
+    def tables(self) -> Sequence[QueryTable]:
+        return list(TABLES.values())
 
-def rows_of(table, events):
-    types = {column.name: column.type for column in table.columns}
-    rows = events_to_arrow(table, events, np.flatnonzero(events.ok), workspace().schema_of(list(types), types))
-    rows.validate(full=True)
-    numbered = {f"c{number}": sql_type for number, sql_type in enumerate(types.values())}
-    rows = workspace().run("SELECT * FROM __input0", [rows.rename_columns(list(numbered))], numbered)
-    return rows.rename_columns(list(types)).to_pylist(maps_as_pydicts="strict")
+    def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
+        entries = sorted(catalogue_of(TABLES[table], self.rows[table]), key=lambda entry: entry["key"])
+        listed = [entry | {"key": parse_key(entry["key"])} for entry in entries if entry["key"].startswith(prefix)]
+        return pa.Table.from_pylist(listed[:limit], SCHEMA)
