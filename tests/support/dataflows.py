@@ -9,6 +9,7 @@ from zlib import crc32
 import numpy as np
 import pyarrow as pa
 
+from fluvial import Declaration
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.views.database import open_database
 from fluvial.plan.views.nodes import ID, SHUFFLE, SIGN
@@ -89,6 +90,11 @@ def reference_database():
 
 def plan(select, **earlier):
     return plan_view(View("v", select), list(TABLES.values()), [View(*item) for item in earlier.items()], "fluvial.v")
+
+
+def declare(select, **earlier):
+    views = tuple(View(*item) for item in (earlier | {"v": select}).items())
+    return Declaration((), tables=tuple(TABLES.values()), views=views)
 
 
 def random_records(rng, count=60):

@@ -11,9 +11,11 @@ import re
 import struct
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from decimal import Decimal
 from itertools import combinations
 from types import SimpleNamespace
 from typing import Any, Literal
+from uuid import UUID
 
 from cassandra import ConsistencyLevel, OperationTimedOut, Unavailable, WriteTimeout, WriteType
 from cassandra.policies import HostDistance
@@ -315,26 +317,35 @@ class VersionWatch:
     def read_tables(self) -> None:
         for table in self._cassandra.tables:
             for key, cells in (self._cassandra.read_quorum(table) or {}).items():
-                version = cells["generation"].written
+                version = max(cell.written for cell in cells.values())
                 newest = self._seen.get((table, key), -1)
                 if version < newest:
                     self.regressions.append(f"{table} {key}: a reader saw version {newest}, then {version}")
                 self._seen[table, key] = max(newest, version)
 
 
+def _decode_integer(data: bytes) -> int:
+    return int.from_bytes(data, "big", signed=True)
+
+
+_DECODERS: dict[str, Callable[[bytes], Any]] = {
+    **dict.fromkeys(("tinyint", "smallint", "int", "bigint", "timestamp"), _decode_integer),
+    "text": bytes.decode,
+    "blob": bytes,
+    "float": lambda data: struct.unpack(">f", data)[0],
+    "double": lambda data: struct.unpack(">d", data)[0],
+    "boolean": lambda data: data != b"\0",
+    "date": lambda data: int.from_bytes(data, "big") - (1 << 31),
+    "uuid": lambda data: str(UUID(bytes=data)),
+    "varint": lambda data: str(_decode_integer(data)),
+    "decimal": lambda data: format(Decimal(f"{_decode_integer(data[4:])}e{-_decode_integer(data[:4])}"), "f"),
+}
+
+
 def python_value(data: bytes, cql_type: str) -> Any:
-    """Decode a CQL value. Timestamps are epoch ms, dates are days since the epoch."""
-    match cql_type:
-        case "text":
-            return data.decode()
-        case "double":
-            return struct.unpack(">d", data)[0]
-        case "boolean":
-            return data != b"\0"
-        case "date":
-            return int.from_bytes(data, "big") - (1 << 31)
-        case "bigint" | "int" | "timestamp":
-            return int.from_bytes(data, "big", signed=True)
+    """Decode a CQL value. Timestamps are epoch ms, dates are days since the epoch, UUIDs and long numbers are texts."""
+    if cql_type in _DECODERS:
+        return _DECODERS[cql_type](data)
     assert cql_type.startswith("frozen<list<"), f"unexpected CQL type {cql_type}"
     items, at = [], 4  # the number of items, then each with its length
     while at < len(data):

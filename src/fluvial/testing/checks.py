@@ -20,13 +20,12 @@ from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.plans import lineage
+from fluvial.plan.plans import lineage, plan_topics
 from fluvial.plan.previews import previews_in
-from fluvial.producers.event_topics import event_topic
 from fluvial.testing.cassandra import RowCells, python_value
 from fluvial.testing.inputs import TopicInput
 from fluvial.testing.loop import Trace
-from fluvial.testing.memory import Deployment, declaration_of, encoded, milliseconds
+from fluvial.testing.memory import Deployment, declaration_of, milliseconds
 from fluvial.testing.simulation import PARTITIONS, Message, Simulation, Views, draw_plan
 from fluvial.transport.deletions import DELETED_HEADER
 from fluvial.verify.oracle.batch import batch_rows
@@ -55,7 +54,8 @@ class Checks:
         self.schemas: dict[int | UUID, Any] = {
             s.deployment.ids[name]: parse(schema) for name, schema in s.deployment.schemas.items()
         }
-        self.logs = {(topic, p): self.records(topic, p) for topic in s.deployment.plans for p in range(PARTITIONS)}
+        self._plans = plan_topics(s.deployment.pipelines, s.deployment.catalog.alerts)
+        self.logs = {(topic, p): self.records(topic, p) for topic in self._plans for p in range(PARTITIONS)}
         self.generations = {0: s.deployment} | ({1: s.corrected} if s.generation else {})
         self._batch = cache(self._compute_batch)
         self.oracle = {
@@ -80,6 +80,10 @@ class Checks:
         yield from self.views({f"quorum of {names}": view for names, view in s.at_quorum.items()})
         yield from self.views({f"repaired {names}": view for names, view in s.repaired.items()})
         yield from (f"I3: {regression}" for regression in s.watch.regressions)
+        for view in s.deployment.catalog.views:
+            from fluvial.testing.view_checks import ViewChecks  # loads DuckDB, which pipelines do without
+
+            yield from ViewChecks(s, view).all()
 
     def records(self, topic: str, partition: int) -> list[Record]:
         """Return the decoded records of a partition."""
@@ -236,7 +240,7 @@ class Checks:
     def late_events(self) -> Iterator[str]:
         """Check that the late topics have exactly the oracle's late events."""
         fields = ("pipeline", "generation", "source_partition", "source_offset", "late_by_ms")
-        for topic, plan in self.simulation.deployment.plans.items():
+        for topic, plan in self._plans.items():
             names = {p.name for p in plan.pipelines}
             if not names:  # the topic is only rekeyed, and has no late topic
                 continue
@@ -253,9 +257,11 @@ class Checks:
 
     def dead_letters(self) -> Iterator[str]:
         """Check that the dead-letter topics have exactly the oracle's bad records, with their payloads."""
-        for topic, plan in self.simulation.deployment.plans.items():
+        for topic, plan in self._plans.items():
             names = {p.name for p in plan.pipelines}
-            actual = {(e["partition"], e["offset"]): e["payload"] for e in self.events(plan.dead_letter_topic)}
+            # The failing expressions of views are no bad records.
+            letters = [e for e in self.events(plan.dead_letter_topic) if e["error_type"] != "ExpressionError"]
+            actual = {(e["partition"], e["offset"]): e["payload"] for e in letters}
             bad = {(p, d.offset) for (n, p, _), o in self.oracle.items() for d in o.dead if n in names}
             if not names:  # the topic is only rekeyed
                 bad = {
@@ -364,7 +370,8 @@ def simulate(
     decides what happens when, in which batches the events arrive, and what fails. All rows, late events, dead letters and
     ledgers are compared with the oracle, which handles one event at a time, and closed windows with a batch query. Of a
     `Join`, the joined events are taken as they were published. Pipelines that join a lookup, and those that read them, are left
-    out. The other arguments are those of `run`.
+    out. The table of a view is compared with DuckDB's result for its query; if that fails, there must be a dead letter.
+    The other arguments are those of `run`.
 
     Returns:
         what happened: starts, faults and assignments with their times in seconds.
@@ -386,7 +393,8 @@ def simulate(
         shown = "\n  ".join([*problems[:MAX_SHOWN], *(["…"] if len(problems) > MAX_SHOWN else [])])
         raise PipelineError(
             f"{len(problems)} differences from the expected results with seed={seed} ({plan}):\n  {shown}",
-            hint="functions of a pipeline must return the same value for an event in every batch",
+            hint="functions of a pipeline must return the same value for an event in every batch, and the ORDER BY of a view "
+            "must leave no ties",
         )
     return simulation.trace.lines
 
@@ -399,19 +407,18 @@ def new_simulation(
     catalog = Catalog([declaration])
     # The oracle knows no lookups.
     pipelines = [p for p in catalog.pipelines if not any(step.join for step in lineage(p, catalog.pipelines))]
-    if not pipelines:
+    if not pipelines and not catalog.views:
         raise PipelineError("pipelines that join a lookup cannot be simulated", hint="test them with `run`")
     deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in pipelines])
     plan = replace(draw_plan(seed), corrected_at=None, repairs=True)
     by_topic, _ = deployment.read_inputs(events)
-    topics = list(by_topic)
+    topics = list(by_topic or catalog.event_topics)
     messages, times = [], []
     for topic, some in by_topic.items():
-        into, values = event_topic(catalog, topic), list(encoded(deployment, topic, some))
-        times += [event[into.event_time] for event, _ in values]
+        times += [event.time_ms for event in some]
         messages += [
-            Message(number * plan.duration / len(values), str(event[into.key]).encode(), value, topic=topic)
-            for number, (event, value) in enumerate(values)
+            Message(number * plan.duration / len(some), event.key or b"", event.value, topic=topic)
+            for number, event in enumerate(some)
         ]
     return Simulation(
         plan,

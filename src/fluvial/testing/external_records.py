@@ -17,15 +17,15 @@ from fluvial.parsing.timestamps import ms_from_datetime, parse_time
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.testing.inputs import Event, ExternalRecord, InvalidEvent, decode_events
+from fluvial.testing.inputs import EncodedEvent, ExternalRecord, InvalidEvent, decode_events, pair_records
 from fluvial.transport.messages import PlainRecord, columns_of
 
 _NO_TIMESTAMP = -1
 
 
 def copy_records(
-    topic: Topic, schema: Mapping[str, Any], given: Sequence[Any]
-) -> tuple[list[Event], list[InvalidEvent]]:
+    topic: Topic, schema: Mapping[str, Any], schema_id: int, given: Sequence[Any]
+) -> tuple[list[EncodedEvent], list[InvalidEvent]]:
     """Return the events and the dead letters that result from records in one partition of a topic's source.
 
     Raises:
@@ -45,10 +45,11 @@ def copy_records(
             ) from error
         headers = [(name, _as_bytes(header)) for name, header in record.headers.items()]
         records.append(PlainRecord(offset, _timestamp_ms(record), _as_bytes(record.key), value, headers))
-    converter = Converter(topic, schema, record_format, 1)
+    converter = Converter(topic, schema, record_format, schema_id)
     conversion = converter.convert(columns_of(topic.source.topic, 0, records, len(records)))
     invalid = [InvalidEvent(given[error.row], error.error_type, error.message) for error in conversion.errors]
-    return decode_events(conversion.events.values, schema), invalid
+    copies = conversion.events
+    return pair_records(decode_events(copies.values, schema), copies.keys, copies.values, copies.time), invalid
 
 
 class _JsonValues(JsonFormat):

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import read_datum
-from fluvial.columnar.records import Spans
+from fluvial.columnar.records import I64, Spans
 from fluvial.errors import SchemaError
 
 if TYPE_CHECKING:
@@ -48,6 +48,42 @@ class InvalidEvent:
     event: Any
     error_type: str
     error_message: str
+
+
+@dataclass(frozen=True, slots=True)
+class EncodedEvent:
+    """An event with the key and value of its record. ``time_ms`` is 0 in a changing table."""
+
+    event: Event
+    key: bytes | None
+    value: bytes
+    time_ms: int
+
+
+def encode_rows(given: Any, topic: str, schema: Mapping[str, Any], schema_id: int) -> list[EncodedEvent]:
+    """Return the records of a SQL table's rows, which are converted as in `fluvial.Fluvial.publish`.
+
+    Raises:
+        SchemaError: a row does not fit the table.
+    """
+    from fluvial.library.events import InvalidEventsError, encode_table_rows  # takes seconds to import
+
+    frame = pa.table(given) if _is_frame(given) else None
+    rows = list_items(given if frame is None else frame, topic)
+    if not rows:
+        return []
+    try:
+        records = encode_table_rows(rows if frame is None else frame, schema, schema_id)
+    except InvalidEventsError as error:
+        raise SchemaError(
+            error.message, hint=f"correct the rows for {topic}" if error.rejected else error.hint
+        ) from None
+    return pair_records(rows, records.keys, records.values, records.times)
+
+
+def pair_records(events: Iterable[Event], keys: Spans, values: Spans, times: I64) -> list[EncodedEvent]:
+    """Return each event with its record."""
+    return list(map(EncodedEvent, events, keys.tolist(), [value or b"" for value in values.tolist()], times.tolist()))
 
 
 def list_items(given: Any, name: str) -> list[Any]:

@@ -15,6 +15,7 @@ from fluvial.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
+from fluvial.avro.sql_types import SQL_TABLE
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
 from fluvial.declare.alert_rules import ALERTS_TOPIC
@@ -27,6 +28,7 @@ from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
+from fluvial.plan.views.planned import PlannedView
 from fluvial.provision.tables import table_spec
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import compute_answers
@@ -43,7 +45,7 @@ from fluvial.stream_apps.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
-from fluvial.testing.inputs import Event, InvalidEvent, TopicInput, list_events, list_items
+from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
 from fluvial.testing.view_tables import ViewTable
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of
@@ -74,7 +76,8 @@ class Deployment:
             for name, schema in self.schemas.items()
             if roles[name] not in ("events", "dead-letter")
         }
-        self.tables = tuple(table_spec(p, self.schemas[p.result_topic]) for p in self.pipelines)
+        results: list[PlannedPipeline | PlannedView] = [*self.pipelines, *catalog.views]
+        self.tables = tuple(table_spec(p, self.schemas[p.result_topic]) for p in results)
         self.writers = TopicEncoders(encoders, self.writer(next(n for n, r in roles.items() if r == "dead-letter")))
 
     def writer(self, topic: str) -> DatumWriter:
@@ -102,7 +105,7 @@ class Deployment:
             raise PipelineError(what, hint=f"give the events as a dict by topic: {', '.join(sources)}")
         return topic
 
-    def read_inputs(self, inputs: Mapping[Any, TopicInput]) -> tuple[dict[str, list[Event]], list[InvalidEvent]]:
+    def read_inputs(self, inputs: Mapping[Any, TopicInput]) -> tuple[dict[str, list[EncodedEvent]], list[InvalidEvent]]:
         """Return the events of each topic, and the external records that cannot be copied.
 
         ``inputs`` are by the name of a table, an event topic or its external source; None stands for the only event topic.
@@ -110,22 +113,38 @@ class Deployment:
         Raises:
             PipelineError, SchemaError: see `run`.
         """
-        events: dict[str, list[Event]] = {}
+        events: dict[str, list[EncodedEvent]] = {}
         invalid: list[InvalidEvent] = []
         for name, given in inputs.items():
             copies = [copy for copy in self.catalog.external_topics() if copy.source and copy.source.topic == name]
             if name in self.plans or not copies:
                 topic = self.source(name)
-                events.setdefault(topic, []).extend(list_events(given, topic, self.schemas[topic]))
+                events.setdefault(topic, []).extend(self.encode_events(topic, given))
                 continue
             from fluvial.testing.external_records import copy_records  # slow to import
 
             records = list_items(given, name)
             for copy in copies:
-                copied, rejected = copy_records(copy, self.schemas[copy.name], records)
+                copied, rejected = copy_records(copy, self.schemas[copy.name], self.ids[copy.name], records)
                 events.setdefault(copy.name, []).extend(copied)
                 invalid += rejected
         return events, invalid
+
+    def encode_events(self, topic: str, given: TopicInput) -> list[EncodedEvent]:
+        """Return events with their records.
+
+        Raises:
+            SchemaError: one does not fit the topic's schema.
+        """
+        schema = self.schemas[topic]
+        if SQL_TABLE in schema:
+            return encode_rows(given, topic, schema, self.ids[topic])
+        declared = self.catalog.event_topics[topic]
+        events = list_events(given, topic, schema)
+        return [
+            EncodedEvent(event, _key_bytes(event.get(declared.key or "")), value, plain.get(declared.event_time) or 0)
+            for event, (plain, value) in zip(events, encoded(self, topic, events), strict=True)
+        ]
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,7 +220,7 @@ def run(
         worker = MemoryWorker(deployment, lookups_in_memory(deployment, lookups or {}))
         by_topic, not_copied = deployment.read_inputs(events if isinstance(events, Mapping) else {topic: events})
         for name, some in by_topic.items():
-            worker.publish_events(name, some)
+            worker.publish_records(name, some)
         if until is not None:
             worker.publish_ticks(milliseconds(until))
         result = worker.run()
@@ -290,17 +309,18 @@ class MemoryWorker:
 
     def publish_events(self, topic: str, events: Sequence[Event]) -> None:
         """Append events to a topic, with its record key."""
-        field = self._deployment.catalog.event_topics[topic].key
-        values = [value for _, value in encoded(self._deployment, topic, events)]
+        self.publish_records(topic, self._deployment.encode_events(topic, events))
+
+    def publish_records(self, topic: str, events: Sequence[EncodedEvent]) -> None:
+        """Append encoded events to a topic."""
         if topic not in self._deployment.plans:  # a table that no view reads
             return
-        keys = [None if field is None or event.get(field) is None else _key_bytes(event[field]) for event in events]
-        partitions = partition_for(spans_from_strings(keys), PARTITIONS).tolist()
-        for event, key, value, partition in zip(events, keys, values, partitions, strict=True):
+        partitions = partition_for(spans_from_strings([event.key for event in events]), PARTITIONS).tolist()
+        for event, partition in zip(events, partitions, strict=True):
             number = len(self._events)
             place = topic, number % PARTITIONS if partition == NO_KEY else partition
-            self._events[*place, len(self._logs[place])] = number, event
-            self._append(place, key, value)
+            self._events[*place, len(self._logs[place])] = number, event.event
+            self._append(place, event.key, event.value)
 
     def publish_ticks(self, until_ms: int) -> None:
         """Advance the time of every key and partition of the event topics."""
@@ -496,8 +516,8 @@ def _primary_key(pipeline: PlannedPipeline, row: Mapping[str, Any]) -> tuple[Any
     return tuple(row[name] for name in (*pipeline.table.partition_key, *pipeline.table.clustering_columns()))
 
 
-def _key_bytes(value: Any) -> bytes:
-    return value if isinstance(value, bytes) else str(value).encode()
+def _key_bytes(value: Any) -> bytes | None:
+    return value if value is None or isinstance(value, bytes) else str(value).encode()
 
 
 def _rows(columns: Mapping[str, Column], schema: Mapping[str, Any]) -> list[dict[str, Any]]:

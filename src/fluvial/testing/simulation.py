@@ -23,7 +23,7 @@ from fluvial.provision.tables import TableSpec, cql_type
 from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
-from fluvial.sinks.tables import result_target
+from fluvial.sinks.tables import result_target, view_target
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
@@ -244,10 +244,11 @@ class Simulation:
         for name in (*deployment.schemas, CHECKPOINTS, SEGMENTS):
             self.kafka.create(name, PARTITIONS)
         #: The table of each topic that the sinks read.
-        self.written = {p.result_topic: p.table for p in deployment.pipelines}
+        self.written = {p.result_topic: result_target(p.table) for p in deployment.pipelines}
+        self.written |= {view.result_topic: view_target(view.layout) for view in deployment.catalog.views}
         tables = list(deployment.tables)
         if ALERTS_TOPIC in deployment.schemas:
-            self.written[ALERTS_TOPIC] = ALERTS_TABLE
+            self.written[ALERTS_TOPIC] = result_target(ALERTS_TABLE)
             tables.append(_alerts_table(deployment.schemas[ALERTS_TOPIC]))
         self.cassandra = SimulatedCassandra(self.loop, self.rng, plan.replica_conditions, tables, consistency)
         self.fetching = FetchConditions(plan.fetch_wait, plan.max_fetch_records)
@@ -357,10 +358,15 @@ class Simulation:
         ]
 
     def _unfinished_repairs(self) -> list[str]:
-        """Describe the partitions whose worker is still catching up, or has rows or alerts to correct."""
+        """Describe the partitions whose worker is still catching up, or has rows or alerts to correct or refresh."""
         workers = [w for process, generation, w in self._workers if process.alive and generation == self.generation]
         stages = [(tp, stage) for worker in workers for tp, stage in worker.stages.items()]
-        unfinished = []
+        unfinished = [
+            f"{view.name} has dirty rows in {tp.topic}[{tp.partition}]"
+            for view in self.deployment.catalog.views
+            for tp, stage in stages
+            if stage.ledger().get(view.name, {}).get("holds_rows")
+        ]
         for topic in self.deployment.plans if self.plan.repairs else ():
             for partition, log in enumerate(self.kafka.topics[topic]):
                 current = [s for tp, s in stages if tp == TP(topic, partition) and s.next_offset == log.end]
@@ -485,15 +491,23 @@ class Simulation:
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
         )
 
-    async def _worker(self, service: Service, process: Process) -> None:
+    def new_stage_factory(self, generation: int = 0, instance_id: str | None = None) -> StageFactory:
+        """Return what creates the stages of a worker."""
         settings = WorkerSettings(
-            group=WORKERS_GROUP, instance_id=self._instance_id(service), generation=service.generation,
+            group=WORKERS_GROUP,
+            instance_id=instance_id,
+            generation=generation,
             checkpoint_seconds=self.plan.checkpoint_seconds,
-        )  # fmt: skip
-        d = self.corrected if service.generation else self.deployment
-        decoders = {topic: d.decoder(topic) for topic in d.plans}
+        )
+        deployment = self.corrected if generation else self.deployment
+        decoders = {topic: deployment.decoder(topic) for topic in deployment.plans}
         partitions = dict.fromkeys(self.kafka.topics, PARTITIONS)
-        factory = StageFactory(settings, d.plans, decoders, partitions, DeploymentRecord(service.generation))
+        return StageFactory(settings, deployment.plans, decoders, partitions, DeploymentRecord(generation))
+
+    async def _worker(self, service: Service, process: Process) -> None:
+        """Run a worker. It takes nothing over from an earlier process, as if each start had lost its disk."""
+        d = self.corrected if service.generation else self.deployment
+        factory = self.new_stage_factory(service.generation, self._instance_id(service))
         services = WorkerServices(
             repair_log=SimulatedRepairLog(self.kafka, self.fetching) if self.plan.repairs else None,
             alert_history=MemoryHistory(self.cassandra.read_rows, self._wait_until_written),
@@ -509,8 +523,8 @@ class Simulation:
         )
         cassandra = CassandraSettings(keyspace=KEYSPACE, request_timeout_seconds=REQUEST_SECONDS)
         topics = [
-            SinkTopic(topic, result_target(table), self.deployment.decoder(topic), lambda *_: ())
-            for topic, table in self.written.items()
+            SinkTopic(topic, target, self.deployment.decoder(topic), lambda *_: ())
+            for topic, target in self.written.items()
         ]
         session = SimulatedSession(self.cassandra, process, KEYSPACE)
         clients = self._clients(process)

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
+from fluvial.avro.sql_types import TOMBSTONE
 from fluvial.declare.views import SqlTable, View
 from fluvial.plan.views.database import quote_name
 
@@ -19,8 +20,6 @@ Row = Sequence[Any]
 # Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
 RELATIVE_TOLERANCE = 1e-9
 ABSOLUTE_TOLERANCE = 1e-12
-# An optional column of records: whether one is a tombstone for its primary key.
-IS_TOMBSTONE = "__is_tombstone"
 _ARRIVAL = "__arrival"
 
 
@@ -36,11 +35,19 @@ class ViewReference:
         for table in tables:
             columns = ", ".join(f"{quote_name(column.name)} {column.type}" for column in table.columns)
             self._execute(
-                f"CREATE TEMP TABLE {_log_of(table.name)} ({columns}, {_ARRIVAL} BIGINT, {IS_TOMBSTONE} BOOLEAN)"
+                f"CREATE TEMP TABLE {_log_of(table.name)} ({columns}, {_ARRIVAL} BIGINT, {TOMBSTONE} BOOLEAN)"
             )
             self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {_select_current_rows(table)}")
         for view in views:
             self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
+
+    def schema_of(self, table_name: str) -> pa.Schema:
+        """Return the schema of a table's records: its columns and `TOMBSTONE`."""
+        return (
+            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE {_ARRIVAL} LIMIT 0")
+            .to_arrow_table()
+            .schema
+        )
 
     def add_records(self, table_name: str, records: pa.Table) -> None:
         """Append records, those of each partition in the order of the log. Columns that they lack are null."""
@@ -65,11 +72,14 @@ def _log_of(table_name: str) -> str:
 
 def _select_current_rows(table: SqlTable) -> str:
     """Return the query for the newest version of each primary key, or the first event of each identity."""
-    records = f"SELECT * EXCLUDE ({_ARRIVAL}, {IS_TOMBSTONE}) FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
+    records = f"SELECT * EXCLUDE ({_ARRIVAL}, {TOMBSTONE}) FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
     if table.primary_key:
         key = ", ".join(map(quote_name, table.primary_key))
         order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, _ARRIVAL))
-        exists = " AND ".join(f"{quote_name(name)} IS NOT true" for name in (IS_TOMBSTONE, table.deleted) if name)
+        exists = " AND ".join(f"{quote_name(name)} IS NOT true" for name in (TOMBSTONE, table.deleted) if name)
+        # A tombstone without a version deletes whatever precedes it in the log.
+        has_no_version = " AND ".join([TOMBSTONE, *(f"{quote_name(name)} IS NULL" for name in table.version)])
+        exists += f" AND {_ARRIVAL} > max(if({has_no_version}, {_ARRIVAL}, -1)) OVER (PARTITION BY {key})"
         return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
     if not table.identity:
         return records

@@ -5,6 +5,7 @@ import math
 import pyarrow as pa
 import pytest
 
+from fluvial.avro.sql_types import TOMBSTONE
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.verify.view_reference import ViewReference, compare_rows, list_rows
 from support.dataflows import reference_database
@@ -32,6 +33,14 @@ def test_tables_have_first_events_and_newest_versions(options, records, expected
         for record in records:
             reference.add_records("t", pa.table([[value] for value in record], ["a", "b", "gone"]))
         assert not compare_rows(expected, list_rows(reference.compute("v")))
+
+
+def test_tombstone_without_version_deletes_what_precedes_it():
+    records = {"a": [1, 1, 1, 2, 2, 2], "b": [5, None, 4, 5, None, 6], TOMBSTONE: [False, True, False] * 2}
+    with reference_database().cursor() as cursor:
+        reference = ViewReference(cursor, [SqlTable("t", "t", COLUMNS, primary_key=("a",), version=("b",))])
+        reference.add_records("t", pa.table(records))
+        assert list_rows(reference.compute("t")) == [(2, 6, None)]
 
 
 def test_doubles_agree_within_a_tolerance_in_any_order():

@@ -1,0 +1,110 @@
+"""Checks what a simulated run has stored for a view; see `checks`."""
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+
+from fluvial.avro.schema import read_datum
+from fluvial.columnar.arrow import arrow_type
+from fluvial.columnar.view_layout import VERSION_FIELDS, carrier_type
+from fluvial.columnar.view_rows import restore_rows
+from fluvial.engine.layout import EVENT
+from fluvial.plan.views.database import open_database
+from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.operators.views.decoding import events_to_arrow
+from fluvial.stream_apps.operators.views.operator import EXPRESSION_ERROR
+from fluvial.testing.cassandra import Key, RowCells, python_value
+from fluvial.testing.simulation import Simulation
+from fluvial.transport.deletions import DELETED_HEADER
+from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.verify.view_reference import Row, ViewReference, compare_rows, list_rows
+
+REFERENCE_BYTES = 1 << 30
+_OUTCOMES = ("ticks", "aggregated", "duplicates", "late", "filtered", "dead_lettered")
+
+
+class ViewChecks:
+    """The checks of one view after a finished run."""
+
+    def __init__(self, simulation: Simulation, view: PlannedView) -> None:
+        self._simulation = simulation
+        self._view = view
+
+    def all(self) -> Iterator[str]:
+        """Yield all violations."""
+        yield from self._check_versions()
+        yield from self._check_ledgers()
+        yield from self._check_table()
+
+    def _read_topic(self, topic: str) -> Iterator[tuple[PlainRecord, dict[str, Any]]]:
+        for log in self._simulation.kafka.topics[topic]:
+            for record in log.records:
+                yield record, read_datum(record.value or b"", self._simulation.deployment.schemas[topic])
+
+    def _check_versions(self) -> Iterator[str]:
+        """Check that records with equal primary keys and versions are equal bit by bit, whoever has published them."""
+        layout = self._view.layout
+        fields = [*(layout.fields[name] for name in (*layout.partition_key, *layout.clustering)), *VERSION_FIELDS]
+        contents: dict[tuple[Any, ...], tuple[bytes | None, bool]] = {}
+        for record, row in self._read_topic(self._view.result_topic):
+            content = (record.value, DELETED_HEADER in dict(record.headers))
+            if contents.setdefault(tuple(row[field] for field in fields), content) != content:
+                yield f"I1: {self._view.name}: this version was also published with other values: {row}"
+
+    def _check_ledgers(self) -> Iterator[str]:
+        for state_id, _, ledger in self._simulation.ledgers():
+            if counts := ledger.get(self._view.name):
+                log = self._simulation.kafka.topics[state_id.topic][state_id.partition]
+                records = sum(record.offset < counts["covered"] for record in log.records)
+                if not records == counts["records"] == sum(counts.get(outcome, 0) for outcome in _OUTCOMES):
+                    yield f"I4: {state_id}: the ledger of {self._view.name} is {counts}, for {records} records"
+
+    def _check_table(self) -> Iterator[str]:
+        """Check that each quorum, and each replica after a repair, has exactly the rows of the view's query."""
+        simulation = self._simulation
+        name = self._view.name
+        try:
+            expected = self._compute_reference()
+        except duckdb.Error as error:
+            topics = [simulation.deployment.plans[topic].dead_letter_topic for topic in self._view.topics.values()]
+            if all(
+                letter["error_type"] != EXPRESSION_ERROR for topic in topics for _, letter in self._read_topic(topic)
+            ):
+                yield f"I4: {name} has no dead letter for: {error}"
+            return
+        checked = []
+        for replicas, tables in (*simulation.at_quorum.items(), *simulation.repaired.items()):
+            if tables[name] not in checked:
+                checked.append(tables[name])
+                if difference := compare_rows(expected, self._restore_rows(tables[name])):
+                    yield f"I8: the rows of {name} on {replicas} differ from its query: {difference}"
+
+    def _compute_reference(self) -> list[Row]:
+        view = self._view
+        factory = self._simulation.new_stage_factory()
+        with open_database(REFERENCE_BYTES) as database:
+            reference = ViewReference(database, view.tables.values(), (*view.upstream, view.declared))
+            for table in view.tables.values():
+                for partition, log in enumerate(self._simulation.kafka.topics[table.topic]):
+                    records = columns_of(table.topic, partition, log.records, log.end)
+                    batch, _ = factory.new_stage(table.topic, partition).validate(records)
+                    rows = np.flatnonzero(batch.kind == EVENT)
+                    reference.add_records(
+                        table.name, events_to_arrow(table, batch.events, rows, reference.schema_of(table.name))
+                    )
+            texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
+            return list_rows(reference.compute(view.name, texts))
+
+    def _restore_rows(self, rows: Mapping[Key, RowCells]) -> list[Row]:
+        layout = self._view.layout
+        columns = {
+            name: pa.array(
+                [python_value(cells[name].value, cql_type) if name in cells else None for cells in rows.values()],
+                arrow_type(cql_type),
+            )
+            for name, cql_type in layout.cql_types.items()
+        }
+        return list_rows(restore_rows(layout, pa.table(columns)))

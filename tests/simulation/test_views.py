@@ -1,0 +1,76 @@
+"""Views equal their queries after crashes, zombies and lost disks, and the checks notice if they do not."""
+
+import random
+from dataclasses import replace
+
+import pytest
+
+from fluvial.errors import PipelineError
+from fluvial.stream_apps.operators.views.operator import ViewOperator
+from fluvial.testing import simulate
+from support.dataflows import declare, random_records, use_tiny_thresholds
+from support.random_views import draw_view
+from support.seeds import split_seeds
+
+FIXED_SEEDS = split_seeds(range(1, 17), default=1, unit=0)
+SEED_COST = 20
+# Each new reading replaces a row by one with another primary key.
+NEWEST = "SELECT DISTINCT meter, max(t) AS newest FROM readings GROUP BY meter"
+
+
+def test_random_view_survives_faults(seed, monkeypatch):
+    if seed % 2:
+        use_tiny_thresholds(monkeypatch)
+    select, earlier = draw_view(seed, depth=2 if seed % 4 == 0 else 1)
+    print(earlier, select)
+    trace = simulate(declare(select, **earlier), random_records(random.Random(seed), 30), seed=seed)
+    assert any("end of all faults" in line for line in trace)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "select",
+    [
+        "SELECT *, id::HUGEINT AS h, weight::FLOAT AS f, md5(meter)::UUID AS u, [id, NULL] AS l, {'a': id} AS s FROM orders",
+        "SELECT count(*) AS c FROM orders WHERE false",
+        "SELECT id, meter::INT AS fails FROM orders",
+    ],
+)
+def test_other_types_and_results(select):
+    trace = simulate(declare(select), random_records(random.Random(1), 15)["orders"], seed=2)
+    assert any("end of all faults" in line for line in trace)
+
+
+def plant_refresh_by_clock(monkeypatch):
+    """Refresh after the last batch whenever a mark would be written."""
+    process = ViewOperator.process
+
+    def remember_batch(operator, flow):
+        if len(flow.records):
+            operator.last_flow = flow
+        process(operator, flow)
+
+    def refresh_now(operator, output):
+        if operator.dataflow.is_dirty and hasattr(operator, "last_flow"):
+            operator._refresh(replace(operator.last_flow, output=output), -1, is_backlog=False)
+
+    monkeypatch.setattr(ViewOperator, "process", remember_batch)
+    monkeypatch.setattr(ViewOperator, "_request_refresh", refresh_now)
+
+
+@pytest.mark.extended
+def test_refresh_by_clock_is_found(monkeypatch):
+    readings = sorted(random_records(random.Random(1), 40)["readings"], key=lambda reading: reading["t"])
+
+    def leaves_orphans(seed):
+        try:
+            simulate(declare(NEWEST), readings, seed=seed)
+        except PipelineError as error:
+            return "I8" in error.message and "unexpected" in error.message
+        return False
+
+    with monkeypatch.context() as planted:
+        plant_refresh_by_clock(planted)
+        seed = next(filter(leaves_orphans, range(1, 41)), None)
+    assert seed is not None
+    simulate(declare(NEWEST), readings, seed=seed)

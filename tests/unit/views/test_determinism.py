@@ -1,0 +1,54 @@
+"""What a view publishes is a function of the log, bit by bit: batch boundaries and restores have no influence."""
+
+import random
+from itertools import pairwise
+
+import pytest
+
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.encoding import EncodedColumns, encode_output
+from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
+from fluvial.transport.messages import columns_of
+from support.dataflows import declare, random_records, use_tiny_thresholds
+from support.random_views import draw_view
+from support.seeds import split_seeds
+
+# SQL leaves the order of the terms, and that of ties, open.
+UNDERDETERMINED = """
+SELECT meter, sum(weight / 3) AS total, sum(previous) AS previous
+FROM (SELECT *, lag(id) OVER (PARTITION BY meter ORDER BY amount) AS previous FROM orders) GROUP BY meter
+"""
+
+
+def replay(worker, deployment, place, cuts):
+    """Return the records by topic that result from a log, if a new stage takes over at each cut."""
+    log = worker._logs[place]
+    published = {}
+    stage = worker._new_stage(*place)
+    for begin, end in pairwise([0, *cuts, len(log)]):
+        output = stage.process(columns_of(*place, log[begin:end], end))
+        for part in encode_output(output, stage.plan, deployment.writers, dict.fromkeys(deployment.plans, PARTITIONS)):
+            published.setdefault(part.topic, []).extend(
+                part.values.tolist() if isinstance(part, EncodedColumns) else part.records
+            )
+        snapshot = stage.state()
+        stage = worker._new_stage(*place)
+        stage.restore(snapshot)
+    return published, stage.ledger()
+
+
+@pytest.mark.parametrize("seed", split_seeds(range(8), default=1, unit=0))
+def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
+    use_tiny_thresholds(monkeypatch)
+    rng = random.Random(seed)
+    select, earlier = draw_view(100 + seed, depth=1) if seed else (UNDERDETERMINED, {})
+    deployment = Deployment(Catalog([declare(select, **earlier)]))
+    worker = MemoryWorker(deployment)
+    events, _ = deployment.read_inputs(random_records(rng, 45))
+    for part in (slice(45), slice(45, None)):
+        for topic, some in events.items():
+            worker.publish_records(topic, some[part])
+        worker.run()
+    for place, log in worker._logs.items():
+        cuts = [offset for offset in range(1, len(log)) if rng.random() < 0.3]
+        assert replay(worker, deployment, place, cuts) == replay(worker, deployment, place, [])
