@@ -12,7 +12,8 @@ from fluvial.plan.views.database import MACRO_PARAMETERS
 from fluvial.plan.views.filters import plan_filter, split_condition
 from fluvial.plan.views.joins import plan_join, plan_lateral
 from fluvial.plan.views.names import Field, Namespace, Relation, find_fields
-from fluvial.plan.views.nodes import Map, Node
+from fluvial.plan.views.nodes import Node
+from fluvial.plan.views.row_by_row import as_single_row, describe_lateral, multiply_rows, plan_row_by_row
 from fluvial.plan.views.syntax import (
     NotDivisibleError,
     Tree,
@@ -25,7 +26,6 @@ from fluvial.plan.views.syntax import (
     parse_expression,
     parse_query,
     print_expression,
-    print_query,
     walk,
 )
 from fluvial.plan.views.windows import plan_sessions
@@ -102,6 +102,10 @@ def plan_from(environment: Environment, table: Tree, where: list[Tree]) -> Relat
         return environment.plan_table(table["table_name"]).with_alias(table["alias"] or table["table_name"], names)
     if table["type"] == "SUBQUERY":
         return environment.plan_query(table["subquery"]["node"]).with_alias(table["alias"], names)
+    if table.get("unpivot_names"):
+        source = plan_from(environment, table["source"], [])
+        query = _select_all(table | {"source": as_single_row(source.fields)})
+        return plan_row_by_row(environment.builder, source.node, query).with_alias(table["alias"])
     if table["type"] != "TABLE_FUNCTION":
         raise NotDivisibleError(f"{table['type']} in FROM")
     alias = table["alias"] or function_of(table["function"])
@@ -130,22 +134,10 @@ def _plan_macro(environment: Environment, call: Tree) -> Relation:
             f"hop(__input0, {', '.join(print_expression(arguments[name]) for name in MACRO_PARAMETERS['hop'][1:])})"
         )
         bounds = builder.new_columns([events.node], ["window_start", "window_end"], f"FROM {source}")
-        node = _multiply(events.node, source, bounds)
+        node = multiply_rows(events.node, source, bounds)
         node = replace(node, traits=replace(node.traits, not_null=node.traits.not_null | set(bounds)))
     return Relation(
         node, (*events.fields, Field("window_start", node.columns[-2]), Field("window_end", node.columns[-1]))
-    )
-
-
-def _multiply(node: Node, source: str, computed: dict[str, str]) -> Node:
-    traits = replace(node.traits, is_unique=False)
-    return Map(
-        inputs=(node,),
-        columns=(*node.columns, *computed),
-        traits=traits,
-        computed=computed,
-        source=source,
-        multiplies=True,
     )
 
 
@@ -218,7 +210,7 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
         builder.describe([left.node, right.node], f"SELECT 1 FROM {source}")
         items = {column: f"items.{column}" for column in right.columns}
         if lateral is None:
-            node = _multiply(left.node, source, items)
+            node = multiply_rows(left.node, source, items)
         else:
             node = plan_lateral(builder, (left.node, lateral.node), items, f"FROM {source}", lateral.conditions)
     else:
@@ -271,10 +263,6 @@ def _plan_right_side(
     else:
         query = _select_all(table | {"function": namespace.resolve(table["function"])})
     node = left.node if lateral is None else lateral.node
-    rows = f"LATERAL ({print_query(query)}) AS items"
-    described = builder.describe([left.node, node], f"SELECT items.* FROM __input0, {rows}")
-    right = Relation(node, tuple(Field(name, builder.new_column(sql_type, name)) for name, sql_type in described))
-    right = right.with_alias(alias, lateral.names if lateral else ()).with_alias(
-        alias, table.get("column_name_alias", ())
-    )
-    return right, f"{rows}({', '.join(right.columns)})", lateral
+    fields, rows = describe_lateral(builder, [left.node, node], query)
+    right = Relation(node, fields).with_alias(alias, lateral.names if lateral else ())
+    return right.with_alias(alias, table.get("column_name_alias", ())), rows, lateral

@@ -13,6 +13,7 @@ from fluvial.plan.views.syntax import (
     find,
     function_of,
     is_aggregate,
+    is_subquery,
     parse_expression,
     parse_query,
     print_expression,
@@ -74,7 +75,7 @@ class Namespace:
         fields: those of ``FROM``.
         plan_subquery: returns a subquery with resolved names; None where subqueries are not divided.
         aliases: the resolved expressions of ``SELECT``, by their names in lower case.
-        grouped: after ``GROUP BY``, the columns that still exist. Aliases hide the others, except inside aggregates.
+        groups: after ``GROUP BY``, the `signature` of each group. Outside of these and of aggregates, aliases hide columns.
         outer: that of the surrounding query.
         parameters: those of the surrounding lambda functions.
     """
@@ -82,7 +83,7 @@ class Namespace:
     fields: tuple[Field, ...]
     plan_subquery: "Callable[[Tree, Namespace], Tree] | None" = None
     aliases: Mapping[str, Tree] = field(default_factory=dict)
-    grouped: frozenset[str] | None = None
+    groups: frozenset[str] | None = None
     outer: "Namespace | None" = None
     parameters: frozenset[str] = frozenset()
 
@@ -134,6 +135,8 @@ class Namespace:
         if star.get("qualified_exclude_list"):
             raise NotDivisibleError("EXCLUDE with the name of a table")
         table = star["relation_name"].lower()
+        if table and all(one.table != table for one in self.fields):
+            raise NotDivisibleError("* for the members of a struct")
         excluded = {name.lower() for name in star["exclude_list"]}
         replaced = {entry["key"].lower(): self.resolve(entry["value"]) for entry in star["replace_list"]}
         return [
@@ -143,6 +146,8 @@ class Namespace:
         ]
 
     def _resolve_part(self, part: Tree) -> Tree | None:
+        if grouped := self._resolve_grouped(part):
+            return grouped
         match part["class"]:
             case "COLUMN_REF":
                 return (
@@ -159,9 +164,14 @@ class Namespace:
                 raise NotDivisibleError("* or #1 inside an expression")
             case "FUNCTION" if (call := _spell_out(part)) != part:
                 return self.resolve(call)
-        if self.grouped is not None and is_aggregate(part):
-            return replace(self, grouped=None).resolve(part)
         return None
+
+    def _resolve_grouped(self, part: Tree) -> Tree | None:
+        """Resolve an aggregate or a group, in which aliases hide no columns. Return None for anything else."""
+        if self.groups is None or (not is_aggregate(part) and find(part, is_subquery)):
+            return None
+        resolved = replace(self, groups=None).resolve(part)
+        return resolved if is_aggregate(part) or signature(resolved) in self.groups else None
 
     def _find_qualified(self, names: Sequence[str]) -> list[Field]:
         """Return what ``table.column`` can mean, here or in a surrounding query."""
@@ -173,12 +183,8 @@ class Namespace:
         members = names[2:] if matches else names[1:]
         matches = matches or find_fields(self.fields, names[0])
         alias = self.aliases.get(names[0].lower()) if len(names) == 1 else None
-        if alias is not None and not matches:
+        if alias is not None and (not matches or self.groups is not None):
             return alias
-        if alias is not None and self.grouped is not None and matches[0].column not in self.grouped:
-            if find(alias, is_aggregate):
-                return alias
-            raise NotDivisibleError(f"{names[0]} is a column and an alias")
         if not matches and self.outer is not None:
             return self.outer._look_up(names)
         if len(matches) != 1:

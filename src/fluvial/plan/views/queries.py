@@ -13,6 +13,7 @@ from fluvial.plan.views.filters import split_condition
 from fluvial.plan.views.from_clause import plan_from, tables_in
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SHUFFLE, Access, Node, Recompute, Traits, Union
+from fluvial.plan.views.row_by_row import as_single_row, is_row_by_row, plan_row_by_row
 from fluvial.plan.views.selects import SelectPlanner
 from fluvial.plan.views.subqueries import SubqueryPlanner
 from fluvial.plan.views.syntax import (
@@ -114,7 +115,13 @@ class QueryPlanner:
         if query["type"] == "SELECT_NODE":
             where = split_condition(query["where_clause"])
             source = plan_from(planner, query["from_table"], where)
-            return SelectPlanner(planner, query, names).plan(source, where)
+            try:
+                return SelectPlanner(planner, query, names).plan(source, where)
+            except NotDivisibleError:
+                if not is_row_by_row(query):
+                    raise
+            query = query | {"from_table": as_single_row(source.fields), "cte_map": {"map": []}, "modifiers": []}
+            return plan_row_by_row(self.builder, source.node, query).with_alias("", names)
         if query["type"] != "SET_OPERATION_NODE":
             raise NotDivisibleError("this kind of query")
         outer = parse_query("SELECT * FROM t") | {"modifiers": query["modifiers"]}

@@ -23,6 +23,7 @@ from fluvial.plan.views.syntax import (
     parse_expression,
     print_expression,
     reference,
+    signature,
     substitute,
 )
 from fluvial.plan.views.windows import plan_limit, plan_windows
@@ -58,13 +59,15 @@ class SelectPlanner:
             or query["having"]
             or find([select, query["qualify"], query["modifiers"]], is_aggregate)
         )
+        # In HAVING, DuckDB replaces an alias even inside an expression that is a group.
+        in_having = replace(namespace, groups=frozenset(map(signature, filter(column_of, groups))))
         if is_grouped:
-            namespace = replace(namespace, grouped=frozenset(filter(None, map(column_of, groups))))
+            namespace = replace(namespace, groups=frozenset(map(signature, groups)))
         targets = self._modifiers.get("DISTINCT_MODIFIER", {}).get("distinct_on_targets", ())
         # The expressions that are still to be computed. Each node replaces some of their parts by its columns.
         clauses = {
             "select": select,
-            "having": [namespace.resolve(part) for part in conjuncts_of(query["having"])],
+            "having": [in_having.resolve(part) for part in conjuncts_of(query["having"])],
             "qualify": [namespace.resolve(part) for part in conjuncts_of(query["qualify"])],
             "distinct_on": [self._resolve_output(target, select, namespace) for target in targets],
             "orders": self._resolve_orders(select, namespace) if targets or "LIMIT_MODIFIER" in self._modifiers else [],

@@ -20,5 +20,5 @@ SELECT id, t FROM orders o LEFT JOIN readings r ON id = n AND amount > 0 AND sit
 SELECT meter, n FROM readings UNION ALL BY NAME SELECT id, meter FROM orders ORDER BY ALL OFFSET 50; -- exchange exchange top exchange top
 WITH RECURSIVE s(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM s WHERE i < 4) SELECT i, t FROM s JOIN readings ON n = i; -- constant exchange exchange join
 FROM (SELECT n * 2 AS m, row_number() OVER (PARTITION BY meter ORDER BY t DESC) AS r FROM readings) WHERE r <= 2; -- top
-FROM (SELECT t, n, power FROM readings) UNPIVOT (value FOR name IN (n, power)); -- exchange whole
+FROM (SELECT t, n, power FROM readings) UNPIVOT (value FOR name IN (n, power)); --
 FROM readings PIVOT (sum(n) FOR site IN ('north', 'south') GROUP BY meter); -- exchange whole

@@ -14,5 +14,5 @@ SELECT count(*) AS c FROM (SELECT if(n > 3, meter, upper(meter)) COLLATE NOCASE 
 SELECT x FROM (SELECT n, if(n > 3, 'x', n::VARCHAR)::INT AS x FROM readings) WHERE n <= 3; --
 SELECT CASE WHEN n > 9 THEN error('no') ELSE n END AS n, 1e0 AS d, -2 ** 2 AS p, - -n AS m, site LIKE 'n\_%' ESCAPE '\' AS l, tags[2:] AS s, NOT n IS NULL IS TRUE AS b FROM readings; --
 SELECT percentile_disc(0.3) WITHIN GROUP (ORDER BY n DESC) AS p, string_agg(DISTINCT site, ',' ORDER BY site) AS s, arg_max(n, t, 2) AS a FROM readings; -- exchange aggregate
-SELECT unnest({'a': n, 'b': site}) FROM readings; -- exchange whole
+SELECT unnest({'a': n, 'b': site}) FROM readings; --
 VALUES (1, 'a'), (1, 'a'); -- constant
