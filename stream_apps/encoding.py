@@ -84,7 +84,7 @@ def _encode_changes(
 
     keys, values, is_deletion = encode_changes(changes, encoder, source_topic, failures)
     if is_deletion.any():
-        yield _as_deletions(changes.view.result_topic, keys.take(is_deletion), values.take(is_deletion))
+        yield as_deletions(changes.view.result_topic, keys.take(is_deletion), values.take(is_deletion))
     if not is_deletion.all():
         yield EncodedColumns(changes.view.result_topic, keys.take(~is_deletion), values.take(~is_deletion))
 
@@ -124,10 +124,11 @@ def encode_deletions(pipeline: PlannedPipeline, encoder: Encoder, rows: Mapping[
     fields = {spec.name: spec for spec in encoder.layout.columns}
     blanks = {name: blank_column(fields[name], len(rows["window_start"])) for name in blank_fields(fields)}
     values = encoder.encode({name: blanks[name] if name in blanks else rows[name] for name in fields})
-    return _as_deletions(pipeline.result_topic, record_keys(rows, pipeline.key), values)
+    return as_deletions(pipeline.result_topic, record_keys(rows, pipeline.key), values)
 
 
-def _as_deletions(topic: str, keys: Spans, values: Spans) -> EncodedRecords:
+def as_deletions(topic: str, keys: Spans, values: Spans) -> EncodedRecords:
+    """Return encoded rows of a result topic as their deletions."""
     headers = ((DELETED_HEADER, b"true"),)
     records = [ProducerRecord(key, value, headers) for key, value in zip(keys.tolist(), values.tolist(), strict=True)]
     return EncodedRecords(topic, records)

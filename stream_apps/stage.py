@@ -13,7 +13,7 @@ from fluvial.engine.layout import EVENT
 from fluvial.engine.snapshots import SnapshotBuffer
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
-from fluvial.plan.descriptions import describe_pipeline
+from fluvial.plan.descriptions import describe_pipeline, describe_view
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
@@ -279,7 +279,10 @@ class PartitionStage:
             "partition": self.partition,
             "generation": self._generation,
             "revision": self.rebuilds.deployment.revision,
-            "declared": {pipeline.name: describe_pipeline(pipeline) for pipeline in self.plan.pipelines},
+            "declared": {
+                **{pipeline.name: describe_pipeline(pipeline) for pipeline in self.plan.pipelines},
+                **{view.name: describe_view(view) for view in self.plan.views},
+            },
             "records": self.records,
             "ticks": self.ticks,
             "dead_lettered": self.dead_lettered,

@@ -14,6 +14,7 @@ from fluvial.columnar.view_layout import ROW_ID, SHARD, ViewLayout
 from fluvial.columnar.view_rows import cells_to_fields, fields_to_cells, store_rows
 from fluvial.engine.keys import record_keys
 from fluvial.plan.views.nodes import ID, SIGN
+from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import TopicColumns, ViewChanges
 from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
 
@@ -68,11 +69,17 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
     cells = store_rows(layout, rows, rows[ID].to_numpy(), changes.partition)
     is_needed = ~_find_overwritten(layout, cells, is_removal)
     cells = cells.filter(pa.array(is_needed))
+    return cells_to_records(changes.view, cells, changes.generation, changes.offset), is_removal[is_needed]
+
+
+def cells_to_records(view: PlannedView, cells: pa.Table, generation: int, offset: int) -> TopicColumns:
+    """Return the records for rows of a view's table, all with the same version."""
+    layout = view.layout
     fields = cells_to_fields(layout, cells)
-    fields["generation"] = longs(np.full(len(cells), changes.generation))
-    fields["source_offset"] = longs(np.full(len(cells), changes.offset))
+    fields["generation"] = longs(np.full(len(cells), generation))
+    fields["source_offset"] = longs(np.full(len(cells), offset))
     keys = record_keys(fields, [SHARD] if layout.shards else [layout.fields[name] for name in layout.key])
-    return TopicColumns(changes.view.result_topic, keys, fields), is_removal[is_needed]
+    return TopicColumns(view.result_topic, keys, fields)
 
 
 def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> Mask:

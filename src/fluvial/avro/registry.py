@@ -219,6 +219,22 @@ class Registry:
                 raise SchemaError(f"subject {subject}: {e.error_message}", hint="correct the schema") from None
             raise self._unavailable(f"subject {subject}", e) from e
 
+    def compare_with_latest(self, subject: str, schema: Mapping[str, Any]) -> tuple[Any, bool] | None:
+        """Return the newest schema of a subject, and whether this one may follow it; None if there is no such subject.
+
+        Raises:
+            RegistryUnavailableError: see `by_id`.
+        """
+        what = f"subject {subject}"
+        try:
+            latest = self._request(what, self._client.get_latest_version, subject)
+            is_compatible = self._request(what, self._client.test_compatibility_all_versions, subject, _wire(schema))
+        except SchemaRegistryError as e:
+            if e.error_code == _SUBJECT_NOT_FOUND:
+                return None
+            raise self._unavailable(what, e) from e
+        return self.by_id(latest.schema_id), bool(is_compatible)
+
     def compatibility(self, subject: str) -> str | None:
         """Return the compatibility of the subject itself, None if it uses the registry's default.
 

@@ -11,7 +11,7 @@ from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, n
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
-    from fluvial.correct.rebuild.plan import ChangePlan, PlanOptions
+    from fluvial.correct.rebuild.changes import ChangePlan, PlanOptions
     from fluvial.plan.graph import Catalog
     from fluvial.run.applying import Applied
     from fluvial.settings import Settings
@@ -27,19 +27,25 @@ ArchiveOption = Annotated[
     ),
 ]
 IncompleteOption = Annotated[
-    bool, typer.Option("--incomplete", help="Also recompute windows that lack deleted events, and replace their rows.")
+    bool,
+    typer.Option(
+        "--incomplete", help="Also recompute windows and views that lack deleted events, and replace their rows."
+    ),
 ]
 RebuildOption = Annotated[
     str,
     typer.Option(
-        metavar="NAMES", help="Also rebuild these unchanged pipelines or copies of external topics, comma separated."
+        metavar="NAMES",
+        help="Also rebuild these unchanged pipelines, views or copies of external topics, comma separated.",
     ),
 ]
 KeepCopiesOption = Annotated[
     bool,
     typer.Option("--keep-copies", help="Apply changes of external topics only to records that are not copied yet."),
 ]
-DropRemovedOption = Annotated[bool, typer.Option("--drop-removed", help="Drop the tables of removed pipelines.")]
+DropRemovedOption = Annotated[
+    bool, typer.Option("--drop-removed", help="Drop the tables of removed pipelines and views.")
+]
 
 
 def register(app: typer.Typer) -> None:
@@ -65,7 +71,7 @@ def plan(
     Example: fluvial plan --archive /srv/archive
     """
 
-    from fluvial.correct.rebuild.plan import PlanOptions
+    from fluvial.correct.rebuild.changes import PlanOptions
 
     _, _, changes = _plan(archive, PlanOptions(incomplete, names(rebuild), drop_removed, keep_copies=keep_copies))
     if output == "json":
@@ -77,7 +83,9 @@ def plan(
         typer.echo(json.dumps(shown, indent=2))
         return
     _print_plan(changes)
-    if changes.changes or changes.notes:
+    if any(change.needs for change in changes.changes):
+        typer.echo("Nothing was changed. `fluvial apply` refuses this plan: see NEEDS.")
+    elif changes.changes or changes.notes:
         typer.echo("Nothing was changed. `fluvial apply` with the same options does this.")
 
 
@@ -109,12 +117,13 @@ def apply(
     Example: fluvial apply --rebuild sensor_hour --archive /srv/archive
     """
     from fluvial.correct.rebuild import UnfinishedError
-    from fluvial.correct.rebuild.plan import PlanOptions
+    from fluvial.correct.rebuild.changes import PlanOptions
     from fluvial.run.applying import Application
 
     options = PlanOptions(incomplete, names(rebuild), drop_removed, waits=wait, keep_copies=keep_copies)
     settings, catalog, changes = _plan(archive, options)
     _print_plan(changes)
+    changes.require_applicable()
     if changes.has_losses and not yes:
         typer.confirm("Apply this, and accept the losses?", abort=True, err=True)
     try:
@@ -151,9 +160,10 @@ def _print_plan(changes: "ChangePlan") -> None:
     for change in changes.changes:
         generation = f" (generation {change.generation})" if change.action in ("rebuild", "finish") else ""
         typer.secho(f"{change.action} {change.name}{generation}", bold=True)
-        for label, lines in (("because", change.reasons), ("will", change.effects), ("LOSES", change.losses)):
+        parts = {"because": change.reasons, "will": change.effects, "LOSES": change.losses, "NEEDS": change.needs}
+        for label, lines in parts.items():
             for number, line in enumerate(lines):
-                typer.secho(f"  {'' if number else label:<8} {line}", fg="red" if label == "LOSES" else None)
+                typer.secho(f"  {'' if number else label:<8} {line}", fg="red" if label.isupper() else None)
         typer.echo()
     for note in changes.notes:
         typer.echo(note)
@@ -165,7 +175,7 @@ def _print_plan(changes: "ChangePlan") -> None:
 
 def _print_result(changes: "ChangePlan", applied: "Applied") -> None:
     for name, rows in applied.deleted_rows.items():
-        alerts = applied.withdrawn_alerts[name]
+        alerts = applied.withdrawn_alerts.get(name, 0)
         counts = [f"{n:,} {what}" for n, what in ((rows, "old rows deleted"), (alerts, "alerts withdrawn")) if n]
         typer.echo(f"{name} is up to date{': ' if counts else ''}{', '.join(counts)}.")
     for note in applied.notes:

@@ -13,10 +13,10 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import cassandra_errors, connected
 from fluvial.correct.rebuild import ChangeError
+from fluvial.correct.rebuild.changes import ChangePlan
 from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed, read_logs
 from fluvial.correct.rebuild.newest_rows import read_newest_of_several
 from fluvial.correct.rebuild.old_rows import OldRows
-from fluvial.correct.rebuild.plan import ChangePlan
 from fluvial.correct.rebuild.progress import RebuildProgress
 from fluvial.correct.rebuild.reach import now_ms
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
@@ -32,6 +32,7 @@ from fluvial.log.sources import TopicSource
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.planned import PlannedView
 from fluvial.producers.external.positions import read_positions
 from fluvial.provision.alterations import alter_table, replace_schema
 from fluvial.provision.deployment import provision
@@ -45,7 +46,7 @@ from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.transport.admin import admin_client
-from fluvial.transport.deployment import RightInput, Status, deployment_topic, read_deployment, store_deployment
+from fluvial.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
 from fluvial.transport.groups import GroupProgress
 
 
@@ -86,11 +87,12 @@ class Application:
             UnfinishedError: a service does not stop.
             FluvialError: a server or the archive fails, or another run has changed the deployment.
         """
+        self._plan.require_applicable()
         needs_restart = bool(self._plan.notes) or any(change.action != "finish" for change in self._plan.changes)
         for change in self._plan.copies:
             if change.new_copy is None:
                 keep_copy(self._settings, self._catalog, change.topic)
-        if self._with_status("paused") or self._plan.dropped_tables:
+        if self._names_with_status("paused") or self._plan.dropped_tables or self._plan.lost_topics:
             self._pause()
             self._alter()
             self._fill_new_copies()
@@ -99,7 +101,7 @@ class Application:
             failpoints.hit("apply.after-alterations")
         else:
             self._provision()
-        if seeded := self._with_status("archive"):
+        if seeded := self._names_with_status("archive"):
             self._read_archives(seeded)
             self._advance("archive", "log")
         if seeded or needs_restart:
@@ -114,25 +116,27 @@ class Application:
             FluvialError: a server fails, or another run has changed the deployment.
         """
         steps = self._with_status("log")
-        if not steps:
+        views = self._views_with_status("log")
+        if not steps and not views:
             return self._applied
         pipelines = [(step, step.declared) for step in steps if isinstance(step.declared, PlannedPipeline)]
-        self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, steps))
+        self._services.wait_for_workers(RebuildProgress(self._settings, self._deployment, [*steps, *views]))
         replays = {step.name: self._replays_to_repeat(step, pipeline) for step, pipeline in pipelines}
         needs_rows = {step.name for step, pipeline in pipelines if replays[step.name] and needs_written_rows(pipeline)}
         # The other replays come first, so that readers never see the rows that they replace.
         later = [step for step in steps if not needs_rows.isdisjoint((*step.upstream, step.name))]
         self._repeat_replays([step for step in steps if step not in later], replays)
-        if held_pipelines := [pipeline for _, pipeline in pipelines if self._deployment.is_held(pipeline.name)]:
-            self._release(held_pipelines)
+        if held_names := list(filter(self._deployment.is_held, self._names_with_status("log"))):
+            self._release(held_names)
         self._wait_for_sinks()
         self._repeat_replays(later, replays)
         if later:
             self._wait_for_sinks()
         self._delete_old_rows(pipelines)
+        for view in views:
+            self._delete_old_view_rows(view)
         self._wait_for_sinks()
-        rebuilds = [self._deployment.rebuilds[step.name] for step in steps]
-        delete_checkpoints(self._settings, [seed_name(rebuild.topic) for rebuild in rebuilds if rebuild.archive])
+        delete_checkpoints(self._settings, list(map(seed_name, self._archived_topics(self._names_with_status("log")))))
         self._advance("log", "done")
         self._record()
         return self._applied
@@ -143,9 +147,24 @@ class Application:
         rebuilds = self._deployment.rebuilds
         return [step for name, step in self._steps.items() if name in rebuilds and rebuilds[name].status == status]
 
+    def _views_with_status(self, status: Status) -> list[PlannedView]:
+        rebuilds = self._deployment.rebuilds
+        views = self._catalog.select_views(self._settings.worker.pipelines)
+        return [view for view in views if view.name in rebuilds and rebuilds[view.name].status == status]
+
+    def _names_with_status(self, status: Status) -> list[str]:
+        return [step.name for step in self._with_status(status)] + [
+            view.name for view in self._views_with_status(status)
+        ]
+
+    def _archived_topics(self, names: Iterable[str]) -> list[str]:
+        return sorted(
+            {part.topic for name in names for part in self._deployment.rebuilds[name].by_topic() if part.archive}
+        )
+
     def _advance(self, status: Status, following: Status) -> None:
         rebuilds = dict(self._deployment.rebuilds)
-        rebuilds |= {step.name: replace(rebuilds[step.name], status=following) for step in self._with_status(status)}
+        rebuilds |= {name: replace(rebuilds[name], status=following) for name in self._names_with_status(status)}
         self._deployment = replace(self._deployment, rebuilds=rebuilds)
 
     def _record(self, restarts: int = 0) -> None:
@@ -173,19 +192,22 @@ class Application:
         # Their copies are of the former declarations, and will all be written again.
         rekeyed = [step.name for step in steps if not isinstance(step.declared, PlannedPipeline)]
         rekeyed += [topic for pipeline in pipelines for topic in pipeline.copy_topics]
+        views = self._views_with_status("paused")
+        rekeyed += [view.shuffle_topic for view in views if view.shuffle_topic in view.topics.values()]
+        results: list[PlannedPipeline | PlannedView] = [*pipelines, *views]
         self._report(ProgressStep("tables", "altering tables, topics and schemas"))
         delete_checkpoints(s, [*rekeyed, *self._plan.lost_topics])
         delete_topics(self._admin, rekeyed)
         for copy in self._new_copies.values():
             copy.delete()
         with Registry(s.registry) as registry:
-            for topic in (*rekeyed, *(pipeline.result_topic for pipeline in pipelines)):
+            for topic in (*rekeyed, *(result.result_topic for result in results)):
                 replace_schema(registry, f"{topic}-value", catalog.schema_of(topic))
-        self._provision([pipeline.name for pipeline in pipelines])  # first, because CQL files may alter the tables
+        self._provision([result.name for result in results])  # first, because CQL files may alter the tables
         with cassandra_errors(), connected(s.cassandra, "write", keyspace=s.cassandra.keyspace) as session:
-            for pipeline in pipelines:
-                spec = table_spec(pipeline, catalog.schema_of(pipeline.result_topic))
-                alter_table(session, s.cassandra.keyspace, spec, self._deployment.generation(pipeline.name))
+            for result in results:
+                spec = table_spec(result, catalog.schema_of(result.result_topic))
+                alter_table(session, s.cassandra.keyspace, spec, self._deployment.generation(result.name))
             for table in self._plan.dropped_tables:
                 session.execute(f"DROP TABLE IF EXISTS {protect_name(table)}", timeout=DDL_SECONDS)
         self._report(ProgressStep("tables", "ready: as declared"))
@@ -194,12 +216,8 @@ class Application:
         for topic, copy in self._new_copies.items():
             copy.fill()
             log = read_logs(self._settings, [topic])[topic]
-            rebuilds = dict(self._deployment.rebuilds)
-            for name, rebuild in rebuilds.items():
-                if rebuild.topic == topic:
-                    rebuilds[name] = replace(rebuild, first_offsets=log.first_offsets, end_offsets=log.end_offsets)
-                elif rebuild.right is not None and rebuild.right.topic == topic:
-                    rebuilds[name] = replace(rebuild, right=RightInput(topic, log.first_offsets, log.end_offsets))
+            new_input = RebuildInput(topic, log.first_offsets, log.end_offsets)
+            rebuilds = {name: rebuild.with_input(new_input) for name, rebuild in self._deployment.rebuilds.items()}
             self._deployment = replace(self._deployment, rebuilds=rebuilds)
             self._record()  # first, because no later run copies the topic again once it is released
             copy.release()
@@ -213,9 +231,8 @@ class Application:
                     for d in finding.differences
                 ]
 
-    def _read_archives(self, steps: Iterable[Step]) -> None:
-        rebuilds = [self._deployment.rebuilds[step.name] for step in steps]
-        if topics := sorted({rebuild.topic for rebuild in rebuilds if rebuild.archive}):
+    def _read_archives(self, names: Iterable[str]) -> None:
+        if topics := self._archived_topics(names):
             deployed = read_deployed(self._settings, topics)
             with Registry(self._settings.registry) as registry:
                 for topic in topics:
@@ -223,12 +240,13 @@ class Application:
 
     # --- corrections
 
-    def _release(self, pipelines: Sequence[PlannedPipeline]) -> None:
+    def _release(self, names: Sequence[str]) -> None:
         """Let the sinks write the new rows. The corrected ones go first, so that their earlier versions never show."""
         rebuilds = self._deployment.rebuilds
-        released = {pipeline.name: replace(rebuilds[pipeline.name], is_held=False) for pipeline in pipelines}
+        released = {name: replace(rebuilds[name], is_held=False) for name in names}
         self._deployment = replace(self._deployment, rebuilds={**rebuilds, **released})
-        asyncio.run(self._write_corrected_rows(pipelines))
+        if pipelines := [pipeline for pipeline in self._catalog.pipelines if pipeline.name in names]:
+            asyncio.run(self._write_corrected_rows(pipelines))
         failpoints.hit("apply.after-corrected-rows")
         self._record(restarts=1)
 
@@ -253,6 +271,9 @@ class Application:
     def _wait_for_sinks(self) -> None:
         steps = [step for step in self._with_status("log") if not self._deployment.is_held(step.name)]
         topics = [step.declared.result_topic for step in steps if isinstance(step.declared, PlannedPipeline)]
+        topics += [
+            view.result_topic for view in self._views_with_status("log") if not self._deployment.is_held(view.name)
+        ]
         has_rules = any(self._deployment.rebuilds[step.name].rules for step in steps)
         self._services.wait_for_sinks([*topics, *([self._settings.kafka.topic(ALERTS_TOPIC)] if has_rules else [])])
 
@@ -325,6 +346,19 @@ class Application:
             if any(self._deployment.rebuilds[name].rules for name in old_rows):
                 self._services.correct_alerts()
             self._applied.withdrawn_alerts = {name: old.withdraw_alerts() for name, old in old_rows.items()}
+
+    def _delete_old_view_rows(self, view: PlannedView) -> None:
+        from fluvial.correct.rebuild.old_view_rows import delete_old_view_rows  # loads DuckDB
+
+        s = self._settings
+        schema = self._catalog.schema_of(view.result_topic)
+        generation = self._deployment.generation(view.name)
+        with cassandra_errors(), connected(s.cassandra, "read") as session, Registry(s.registry) as registry:
+            rows = StoredRows(session, s.cassandra.keyspace)
+            encoder = Encoder(schema, registry.schema_id(f"{view.result_topic}-value", schema))
+            report = partial(self._report_deleted, view.name)
+            deletion = delete_old_view_rows(s.kafka, view, generation, rows, encoder, report)
+            self._applied.deleted_rows[view.name] = asyncio.run(deletion)
 
     def _old_rows(self, step: Step, planner: RebuildPlanner, rows: StoredRows) -> OldRows:
         name, rebuilds = step.name, self._deployment.rebuilds

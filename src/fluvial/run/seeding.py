@@ -43,9 +43,10 @@ class Seeding:
     ) -> None:
         """Prepare it; this contacts Kafka and the registry."""
         rebuilds = {
-            name: rebuild
+            name: part
             for name, rebuild in deployed.deployment.rebuilds.items()
-            if rebuild.status == "archive" and rebuild.topic == topic and rebuild.archive
+            for part in rebuild.by_topic()
+            if rebuild.status == "archive" and part.topic == topic and rebuild.archive
         }
         self._settings = settings
         self._deployed = deployed
@@ -53,7 +54,7 @@ class Seeding:
         self._plan = _plan_of(catalog.plans(settings.worker.pipelines)[topic], rebuilds)
         rekeyed = set(self._plan.rekeyed_topics)
         checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-        self._partitions = partition_counts(settings.kafka, {topic, checkpoints, *rekeyed})
+        self._partitions = partition_counts(settings.kafka, {topic, checkpoints, *rekeyed, *self._plan.output_topics})
         self._writers = topic_encoders({topic: self._plan}, rekeyed, catalog, registry)
         self._store = CheckpointStore(settings.kafka, checkpoints, self._partitions[checkpoints])
         self._factory = StageFactory(

@@ -46,8 +46,8 @@ class Horizon:
 
 
 @dataclass(frozen=True, slots=True)
-class RightInput:
-    """The second topic of a join's `Rebuild`, which describes the attributes."""
+class RebuildInput:
+    """A further topic of a `Rebuild`, which describes the attributes."""
 
     topic: str
     first_offsets: tuple[int, ...]
@@ -56,7 +56,7 @@ class RightInput:
 
 @dataclass(frozen=True, slots=True)
 class Rebuild:
-    """The newest rebuild of a pipeline, or of the copies in a declared rekeyed topic.
+    """The newest rebuild of a pipeline or view, or of the copies in a declared rekeyed topic.
 
     Attributes:
         digest: of the declaration that it computes.
@@ -75,6 +75,7 @@ class Rebuild:
         combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
         is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
         right: of a join, what is read of its right topic; ``topic`` is the left one.
+        tables: of a view, what is read of each table; ``topic`` is empty.
     """
 
     digest: str
@@ -92,11 +93,26 @@ class Rebuild:
     rules: Mapping[str, str] = field(default_factory=dict)
     combines_partitions: bool = False
     is_held: bool = False
-    right: RightInput | None = None
+    right: RebuildInput | None = None
+    tables: tuple[RebuildInput, ...] = ()
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""
+        if self.tables:
+            return [replace(self, tables=(), **asdict(table)) for table in self.tables]
         return [self, replace(self, right=None, **asdict(self.right))] if self.right else [self]
+
+    def with_input(self, new: RebuildInput) -> "Rebuild":
+        """Return itself with other offsets of a topic, if it reads that one."""
+        if self.topic == new.topic:
+            return replace(self, **asdict(new))
+        if self.right is not None and self.right.topic == new.topic:
+            return replace(self, right=new)
+        return replace(self, tables=tuple(new if table.topic == new.topic else table for table in self.tables))
+
+    def as_removed(self) -> "Rebuild":
+        """Return what is left of it when nothing is computed any more."""
+        return replace(self, status="removed", topic="", archive="", is_held=False, right=None, tables=())
 
     @property
     def is_unfinished(self) -> bool:
@@ -167,6 +183,9 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
     """Return the value of the record."""
     stored = asdict(deployment) | {"format": FORMAT}
     del stored["worker_generation"]
+    for rebuild in stored["rebuilds"].values():
+        if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
+            del rebuild["tables"]
     return json.dumps(stored, separators=(",", ":")).encode()
 
 
@@ -192,5 +211,10 @@ def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
     }
     values |= {name: Horizon(**stored[name]) for name in ("horizon", "lost_log") if stored[name]}
     if right := stored.get("right"):
-        values["right"] = RightInput(right["topic"], tuple(right["first_offsets"]), tuple(right["end_offsets"]))
+        values["right"] = _unpack_input(right)
+    values["tables"] = tuple(map(_unpack_input, stored.get("tables", ())))
     return Rebuild(**values)
+
+
+def _unpack_input(stored: Mapping[str, Any]) -> RebuildInput:
+    return RebuildInput(stored["topic"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]))

@@ -13,7 +13,8 @@ from typing import Any
 from fluvial import Count, Declaration, Last, Latest, Max, Pipeline, Session, Sum, Topic, Tumbling
 from fluvial.avro.schema import DatumWriter
 from fluvial.correct.erase import Erasure
-from fluvial.correct.rebuild.plan import PlanOptions, plan_changes
+from fluvial.correct.rebuild.changes import PlanOptions
+from fluvial.correct.rebuild.plan import plan_changes
 from fluvial.correct.replay.plan import ReplayRequest
 from fluvial.correct.replay.run import ReplayRun
 from fluvial.plan.graph import Catalog

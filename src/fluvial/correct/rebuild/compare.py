@@ -9,22 +9,24 @@ from fluvial.correct.rebuild.steps import writer_of
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.plan.descriptions import DIGEST, declaration_digest, describe_pipeline
+from fluvial.plan.descriptions import DIGEST, SELECT_OF, declaration_digest, describe_pipeline, describe_view
 from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint, rule_fingerprint
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import reader_of
+from fluvial.plan.views.planned import PlannedView
 from fluvial.transport.deployment import Rebuild
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
 
 
-def has_state(pipeline: PlannedPipeline, deployed: Deployed) -> bool:
-    """Return whether workers have computed a pipeline, or a rebuild of it has begun."""
+def has_state(pipeline: PlannedPipeline | PlannedView, deployed: Deployed) -> bool:
+    """Return whether workers have computed a pipeline or view, or a rebuild of it has begun."""
     rebuild = deployed.deployment.rebuilds.get(pipeline.name)
     if rebuild is not None:
         return rebuild.status != "removed"
-    return any(any(deployed.stored(name)) for name in (pipeline.name, f"rekey:{pipeline.repartition_topic}"))
+    copying = [f"rekey:{pipeline.repartition_topic}"] if isinstance(pipeline, PlannedPipeline) else []
+    return any(any(deployed.stored(name)) for name in (pipeline.name, *copying))
 
 
 def pipeline_changes(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deployed) -> list[str]:
@@ -34,10 +36,20 @@ def pipeline_changes(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deplo
         reasons += describe_changes(deployed.description(pipeline.name), describe_pipeline(pipeline))
     for rule in plan.alerts.get(pipeline.name, ()):
         reasons += _rule_changes(rule, pipeline, deployed)
-    raised_by = deployed.deployment.raised_by(pipeline.name)
-    if any(state.raised_by > raised_by for state in deployed.stored(pipeline.name)):
-        reasons.append("the record of its last rebuild is lost")
-    return reasons + list(_retention_overtakes(pipeline, deployed))
+    return reasons + list(_rebuild_failures(pipeline, deployed))
+
+
+def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
+    """Return the same for a view."""
+    digests = {state.fingerprint for state in deployed.current(view.name, view.name)}
+    rebuild = deployed.deployment.rebuilds.get(view.name)
+    if rebuild is not None and rebuild.status != "removed":
+        digests.add(rebuild.digest)
+    stored = deployed.description(view.name)
+    reasons = []
+    if digests - {view.digest}:
+        reasons = ["it replaces a pipeline"] if "window" in stored else describe_changes(stored, describe_view(view))
+    return reasons + list(_rebuild_failures(view, deployed))
 
 
 def keeps_its_columns(
@@ -72,7 +84,9 @@ def describe_changes(stored: Mapping[str, str], declared: Mapping[str, str]) -> 
         after = declared.get(part)
         if part == DIGEST or before == after:
             continue
-        if before is None or after is None:
+        if part.startswith(SELECT_OF):
+            changes += [f"{part} has changed"] if before and after else []
+        elif before is None or after is None:
             changes.append(f"{part} is new: {after}" if before is None else f"{part} is removed")
         else:
             changes.append(f"{part} changes from {before} to {after}")
@@ -94,12 +108,13 @@ def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
     return None
 
 
-def removed_pipelines(declared: Iterable[PlannedPipeline], deployed: Deployed) -> list[str]:
-    """Return the pipelines that have a state but are no longer declared."""
+def removed_pipelines(declared: Collection[PlannedPipeline | PlannedView], deployed: Deployed) -> list[str]:
+    """Return the pipelines and views that have a state but are no longer declared."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
     names |= {name for name in rebuilds if "." not in name}
-    names -= {name for pipeline in declared for name in (pipeline.name, writer_of(pipeline))}
+    names -= {one.name for one in declared}
+    names -= {writer_of(one) for one in declared if isinstance(one, PlannedPipeline)}
     return sorted(name for name in names if name not in rebuilds or rebuilds[name].status != "removed")
 
 
@@ -172,18 +187,24 @@ def _is_ahead(rule: AlertRule, topic: str, deployed: Deployed) -> bool:
     return rule.since is not None and (newest_ms is None or ms_from_datetime(rule.since) > newest_ms)
 
 
-def _retention_overtakes(pipeline: PlannedPipeline, deployed: Deployed) -> Iterator[str]:
-    """Yield a reason if records that an unfinished rebuild still needs have been deleted."""
+def _rebuild_failures(pipeline: PlannedPipeline | PlannedView, deployed: Deployed) -> Iterator[str]:
+    """Yield a reason if the last rebuild is not recorded, or if records that it still needs have been deleted."""
+    raised_by = deployed.deployment.raised_by(pipeline.name)
+    if any(state.raised_by > raised_by for state in deployed.stored(pipeline.name)):
+        yield "the record of its last rebuild is lost"
     rebuild = deployed.deployment.rebuilds.get(pipeline.name)
-    if rebuild is None or rebuild.status != "log" or not rebuild.topic:
+    if rebuild is None or rebuild.status != "log":
         return
     for part in rebuild.by_topic():
         yield from _deleted_before_reading(pipeline, part, deployed)
 
 
-def _deleted_before_reading(pipeline: PlannedPipeline, rebuild: Rebuild, deployed: Deployed) -> Iterator[str]:
-    first_copies = (*pipeline.copy_topics, pipeline.source)[0]
-    operator = pipeline.name if rebuild.topic == pipeline.source else f"rekey:{first_copies}"
+def _deleted_before_reading(
+    pipeline: PlannedPipeline | PlannedView, rebuild: Rebuild, deployed: Deployed
+) -> Iterator[str]:
+    operator = pipeline.name
+    if isinstance(pipeline, PlannedPipeline) and rebuild.topic != pipeline.source:
+        operator = f"rekey:{(*pipeline.copy_topics, pipeline.source)[0]}"
     states = deployed.current(operator, pipeline.name)
     reached = {state.partition: state.next_offset for state in states if state.topic == rebuild.topic}
     for partition, first in enumerate(deployed.log(rebuild.topic).first_offsets[: len(rebuild.first_offsets)]):

@@ -305,7 +305,8 @@ class CopyPlanner:
         if self._settings.worker.archive:
             yield f"the use of its archive in {self._settings.worker.archive}, which has the former events: move that away"
         catalog = self._sources.catalog
-        selected = {pipeline.name for pipeline in catalog.select(self._settings.worker.pipelines)}
+        selected = {one.name for one in catalog.select_results(self._settings.worker.pipelines)}
         readers = {p.name for p in catalog.pipelines if self._topic.name in event_topics_of(p, catalog.pipelines)}
+        readers |= {view.name for view in catalog.views if self._topic.name in view.topics.values()}
         if others := sorted(readers - selected):
             yield f"the log of {', '.join(others)}, whose workers stop until `fluvial apply` has run for their group"

@@ -1,12 +1,12 @@
 """The plan of `fluvial plan` and `fluvial apply`: what happens to each pipeline, and why."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
-from typing import Literal
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
 
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
+from fluvial.correct.rebuild.changes import Change, ChangePlan, PlanOptions, table_effects
 from fluvial.correct.rebuild.compare import (
     has_state,
     keeps_its_columns,
@@ -23,6 +23,7 @@ from fluvial.correct.rebuild.rebuilds import RebuildPlanner, widest
 from fluvial.correct.rebuild.replays import needs_written_rows, replays_to_repeat
 from fluvial.correct.rebuild.steps import Step, with_dependents
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
+from fluvial.correct.rebuild.views import Damage, ViewPlanner, find_abandoned_topics, find_altered_tables
 from fluvial.correct.replay.ranges import WindowRange
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
@@ -32,84 +33,8 @@ from fluvial.provision.alterations import TableChange, compare_table
 from fluvial.provision.tables import table_spec
 from fluvial.settings import Settings
 from fluvial.stream_apps.rebuilds import operator_owners
-from fluvial.transport.deployment import DeploymentRecord, Horizon, Rebuild, Status
+from fluvial.transport.deployment import Horizon, Rebuild, Status
 from fluvial.verify.stores.losses import find_losses
-
-# "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
-# "copy": the declaration of an external topic has changed.
-Action = Literal["copy", "add", "rebuild", "finish", "remove"]
-
-
-@dataclass(frozen=True, slots=True)
-class PlanOptions:
-    """The choices of the user.
-
-    Attributes:
-        incomplete: also recompute the windows that lack deleted events.
-        rebuild: pipelines to rebuild, and external topics to copy again, although they have not changed.
-        drop_removed: drop the tables of removed pipelines.
-        waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
-        workers_lack_archive: others will do the work, and their settings do not name the archive.
-        keep_copies: changes of external topics only apply to records that are not copied yet.
-    """
-
-    incomplete: bool = False
-    rebuild: tuple[str, ...] = ()
-    drop_removed: bool = False
-    waits: bool = True
-    workers_lack_archive: bool = False
-    keep_copies: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """What happens to a pipeline, a declared rekeyed topic, or the copy of an external topic.
-
-    Attributes:
-        name: its name.
-        action: the kind of change.
-        generation: of its rows afterwards.
-        reasons: what differs.
-        effects: what `fluvial apply` does.
-        recomputed_from: the first window start (RFC 3339) that is computed; None: all windows.
-        losses: what cannot be restored afterwards.
-    """
-
-    name: str
-    action: Action
-    generation: int
-    reasons: tuple[str, ...] = ()
-    effects: tuple[str, ...] = ()
-    recomputed_from: str | None = None
-    losses: tuple[str, ...] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class ChangePlan:
-    """All changes.
-
-    Attributes:
-        changes: each after those that it depends on.
-        deployment: the record with their rebuilds, in the current revision.
-        unchanged: the pipelines that continue.
-        notes: changes that only need a restart of the services.
-        lost_topics: those whose checkpoints do not fit their logs.
-        dropped_tables: of removed pipelines.
-        copies: what happens to the changed external topics.
-    """
-
-    changes: tuple[Change, ...] = ()
-    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
-    unchanged: tuple[str, ...] = ()
-    notes: tuple[str, ...] = ()
-    lost_topics: tuple[str, ...] = ()
-    dropped_tables: tuple[str, ...] = ()
-    copies: tuple[CopyChange, ...] = ()
-
-    @property
-    def has_losses(self) -> bool:
-        """Whether something cannot be restored afterwards."""
-        return any(change.losses for change in self.changes)
 
 
 def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | None = None) -> ChangePlan:
@@ -157,15 +82,22 @@ class _ChangePlanner:
         self._external = {topic.name: topic for topic in catalog.external_topics(settings.worker.pipelines)}
         self._copies: list[CopyChange] = []
         self._new_copies: dict[str, NewCopy] = {}
+        self._views = {
+            view.name: ViewPlanner(view, self._sources, self._rebuilds, options)
+            for view in catalog.select_views(settings.worker.pipelines)
+        }
+        self._added_views = {name for name, planner in self._views.items() if planner.is_added}
+        # All that can be rebuilt.
+        self._names = {*self._steps, *self._views}
 
     def plan(self) -> ChangePlan:
         """Return the plan."""
-        changes = self._plan_copies()
+        changes = [*self._plan_copies(), *find_altered_tables(self._sources)]
         self._find_lost_stores()
         self._find_changed_declarations()
         reasons = self._extend_reasons()
         rebuilds = dict(self._deployment.rebuilds)
-        status: Status = "paused" if reasons or any(map(self._uses_archive, self._added)) else "log"
+        status: Status = "paused" if reasons or any(map(self._uses_archive, self._added | self._added_views)) else "log"
         for step in self._steps.values():
             if step.name in reasons or step.name in self._added:
                 rebuild = self._plan_rebuild(step, reasons.get(step.name, []))
@@ -174,8 +106,16 @@ class _ChangePlanner:
                 )
                 changes.append(self._describe(step, rebuild, reasons.get(step.name, [])))
             elif step.name in rebuilds and rebuilds[step.name].is_unfinished:
-                changes.append(self._describe_unfinished(step, rebuilds[step.name]))
-        removed = removed_pipelines(self._catalog.pipelines, self._deployed)
+                changes.append(self._describe_unfinished(step.name, rebuilds[step.name]))
+        damage = Damage(self._emptied, self._widened, self._lost_generations)
+        for name, planner in self._views.items():
+            if name in reasons or name in self._added_views:
+                rebuild, change = planner.plan(reasons.get(name, []), damage)
+                rebuilds[name] = replace(rebuild, status=status)
+                changes.append(change)
+            elif name in rebuilds and rebuilds[name].is_unfinished:
+                changes.append(self._describe_unfinished(name, rebuilds[name]))
+        removed = removed_pipelines(self._catalog.select_results(), self._deployed)
         dropped = self._tables_to_drop(removed)
         for name in dict.fromkeys([*removed, *dropped]):
             rebuilds[name] = self._removal(name)
@@ -184,9 +124,9 @@ class _ChangePlanner:
         return ChangePlan(
             tuple(changes),
             replace(self._deployment, rebuilds=rebuilds, recorded_generation=self._settings.worker.generation),
-            tuple(pipeline.name for pipeline in self._pipelines if pipeline.name not in changed),
+            tuple(name for name in (*self._tables, *self._views) if name not in changed),
             tuple(rule_notes(self._plans, self._catalog.alerts, self._deployed)),
-            tuple(self._lost_topics),
+            (*self._lost_topics, *find_abandoned_topics(self._sources, changed)),
             tuple(dropped),
             tuple(self._copies),
         )
@@ -213,6 +153,8 @@ class _ChangePlanner:
                 for step in self._steps.values():
                     if name in step.input_topics and not step.upstream:
                         self._add_reason(step.name, _copy_reason(name))
+                for view in self._plans[name].views:
+                    self._add_reason(view.name, _copy_reason(name))
         return changes
 
     def _awaits_new_copy(self, topic: str) -> bool:
@@ -223,7 +165,7 @@ class _ChangePlanner:
 
     def _named_topics(self) -> dict[str, str]:
         """Return the full names of the external topics among those to rebuild. A pipeline of the same name comes first."""
-        names = {name: self._settings.kafka.topic(name) for name in self._options.rebuild if name not in self._steps}
+        names = {name: self._settings.kafka.topic(name) for name in self._options.rebuild if name not in self._names}
         return {name: topic for name, topic in names.items() if topic in self._external}
 
     def _find_lost_stores(self) -> None:
@@ -253,7 +195,7 @@ class _ChangePlanner:
 
     def _note_lost_topic(self, topic: str, reason: str, event_topics: set[str]) -> None:
         for name in dict.fromkeys([topic, *operator_owners(self._plans[topic]).values()]):
-            if name in self._steps:
+            if name in self._names:
                 self._add_reason(name, reason)
         if self._plans[topic].upstream is None:
             event_topics.add(topic)
@@ -277,14 +219,17 @@ class _ChangePlanner:
                     self._added.add(name)
             for reason in reasons:
                 self._add_reason(name, reason)
+        for name, planner in self._views.items():
+            for reason in planner.find_reasons():
+                self._add_reason(name, reason)
 
     def _extend_reasons(self) -> dict[str, list[str]]:
         """Return the reasons of all steps that are rebuilt, including those that others depend on, or that depend on others."""
-        if self._reasons or self._added or self._copies:
+        if self._reasons or self._added or self._added_views or self._copies:
             for name, rebuild in self._deployment.rebuilds.items():
                 # New seeds replace those of an earlier run.
                 is_preparing = rebuild.status in ("paused", "archive") or (rebuild.archive and rebuild.is_unfinished)
-                if is_preparing and name in self._steps and name not in self._reasons:
+                if is_preparing and name in self._names and name not in self._reasons:
                     self._add_reason(name, "its last rebuild was interrupted")
         same_rows = [pipeline.name for pipeline in self._pipelines if self._has_same_rows(pipeline)]
         reasons = with_dependents(self._steps, self._reasons, same_rows)
@@ -297,7 +242,7 @@ class _ChangePlanner:
                     self._add_reason(needed, f"{name} needs the corrections of its replays")
         reasons = with_dependents(self._steps, self._reasons, same_rows)
         self._added -= {name for name, own in self._reasons.items() if not self._is_only_copied(own)}
-        return reasons
+        return reasons | {name: own for name, own in self._reasons.items() if name in self._views}
 
     def _is_only_copied(self, reasons: Sequence[str]) -> bool:
         """Return whether new copies are the only reasons. A new pipeline then stays one: it has no rows to protect."""
@@ -325,6 +270,8 @@ class _ChangePlanner:
         return any(self._deployed.log(self._rebuilds.event_topic(step)).end_offsets)
 
     def _uses_archive(self, name: str) -> bool:
+        if name in self._views:
+            return self._views[name].uses_archive
         step = self._steps[name]
         return bool(self._settings.worker.archive and self._rebuilds.reach(step, self._event_topic(step)).archive)
 
@@ -416,14 +363,12 @@ class _ChangePlanner:
 
     def _removal(self, name: str) -> Rebuild:
         before = self._deployment.rebuilds.get(name, Rebuild("", 0))
-        return replace(
-            before, raised_by=before.raised_by + 1, status="removed", topic="", archive="", is_held=False, right=None
-        )
+        return replace(before.as_removed(), raised_by=before.raised_by + 1)
 
     def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
         earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
-        names = sorted({*removed, *earlier} - {pipeline.name for pipeline in self._catalog.pipelines})
-        return [name for name in names if self._rows.table(name)] if self._options.drop_removed else []
+        names = sorted({*removed, *earlier} - {one.name for one in self._catalog.select_results()})
+        return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
 
     # --- descriptions
 
@@ -434,7 +379,7 @@ class _ChangePlanner:
             effect = f"create the topic again, and copy {pipeline.source} to it"
             return Change(step.name, "rebuild", generation, tuple(reasons), (effect,))
         is_added = step.name in self._added
-        effects = [*_table_effects(self._tables[step.name]), *self._reading_effects(step, rebuild)]
+        effects = [*table_effects(self._tables[step.name]), *self._reading_effects(step, rebuild)]
         effects += [] if is_added else self._rebuild_effects(pipeline, rebuild)
         return Change(
             step.name,
@@ -538,7 +483,7 @@ class _ChangePlanner:
             earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(step, topic).archive, first_end - 1)
         return sum(int((part <= earliest).sum()) for part in ends)
 
-    def _describe_unfinished(self, step: Step, rebuild: Rebuild) -> Change:
+    def _describe_unfinished(self, name: str, rebuild: Rebuild) -> Change:
         pending = {
             "paused": "alter its table, and compute its rows",
             "archive": f"continue to read the archive in {rebuild.archive}" if rebuild.archive else "compute its rows",
@@ -547,11 +492,11 @@ class _ChangePlanner:
         writing = ("write these rows: until then, its table gets none",) if rebuild.is_held else ()
         effects = (pending[rebuild.status], *writing, "delete the rows that no longer follow from the declaration")
         return Change(
-            step.name,
+            name,
             "finish",
-            self._deployment.generation(step.name),
+            self._deployment.generation(name),
             ("its rebuild has begun",),
-            effects if isinstance(step.declared, PlannedPipeline) else ("copy its records again",),
+            effects if name in self._tables or name in self._views else ("copy its records again",),
             iso_from_ms(rebuild.horizon.complete_from) if rebuild.horizon else None,
         )
 
@@ -564,13 +509,3 @@ class _ChangePlanner:
 
 def _copy_reason(topic: str) -> str:
     return f"{topic} is copied again"
-
-
-def _table_effects(table: TableChange) -> Iterator[str]:
-    if table.is_missing:
-        yield "create its table"
-    if table.replaced_because:
-        yield f"drop its table and create it again, because {table.replaced_because}"
-    added: Mapping[str, str] = table.added
-    yield from (f"add column {name} ({kind})" for name, kind in added.items())
-    yield from (f"drop column {name}" for name in table.dropped)

@@ -7,10 +7,12 @@ from dataclasses import dataclass
 from fluvial.correct.rebuild.deployed import Deployed, read_logs
 from fluvial.correct.rebuild.steps import Step
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord
+from fluvial.verify.audit.ledger import has_published
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +41,7 @@ class Backlog:
 class RebuildProgress:
     """The progress of some steps, each of which comes after those that it reads. Blocking."""
 
-    def __init__(self, settings: Settings, deployment: DeploymentRecord, steps: Sequence[Step]) -> None:
+    def __init__(self, settings: Settings, deployment: DeploymentRecord, steps: Sequence[Step | PlannedView]) -> None:
         self._settings = settings
         self._deployment = deployment
         self._pending = [(step.name, *operator) for step in steps for operator in _operators(step)]
@@ -79,7 +81,7 @@ class RebuildProgress:
         if self._stretches is None:
             # Only now are the copies of the operators before it complete.
             log = read_logs(self._settings, [topic])[topic]
-            rebuilds = self._deployment.rebuilds[name].by_topic()
+            rebuilds = self._deployment.rebuilds[name].by_topic() if name in self._deployment.rebuilds else []
             firsts = next((r.first_offsets for r in rebuilds if r.topic == topic), ()) or log.first_offsets
             self._stretches = {
                 p: at for p, at in enumerate(zip(firsts, log.end_offsets, strict=False)) if at[0] < at[1]
@@ -92,7 +94,7 @@ class RebuildProgress:
         for partition, (first, end) in self._stretches.items():
             offset = reached.get(partition, first)
             # Old rows are deleted next, so the rows that a backlog holds back must have replaced theirs.
-            if offset >= end and not checkpoints[partition].ledger.get(operator, {}).get("holds_rows"):
+            if offset >= end and has_published(checkpoints[partition].ledger.get(operator, {}), end):
                 self._complete.add(partition)
             done += (end if partition in self._complete else min(max(offset, first), end - 1)) - first
         total = sum(end - first for first, end in self._stretches.values())
@@ -116,8 +118,10 @@ class RebuildProgress:
         )
 
 
-def _operators(step: Step) -> list[tuple[str, str]]:
+def _operators(step: Step | PlannedView) -> list[tuple[str, str]]:
     """Return the names of a step's operators, each with the topic that it reads."""
+    if isinstance(step, PlannedView):
+        return [(step.name, topic) for topic in step.route]
     declared = step.declared
     if not isinstance(declared, PlannedPipeline):
         return [(f"rekey:{step.name}", step.input_topic)]

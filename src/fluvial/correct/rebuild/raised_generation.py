@@ -7,6 +7,7 @@ from dataclasses import replace
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.correct.rebuild import ChangeError
+from fluvial.correct.rebuild.compare import has_state
 from fluvial.correct.rebuild.deployed import Deployed, read_deployed
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
 from fluvial.correct.rebuild.replays import replays_to_repeat
@@ -16,9 +17,11 @@ from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedRekey
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.transport.admin import existing_topics
 from fluvial.transport.deployment import (
+    APPLY_HINT,
     DeploymentRecord,
     Rebuild,
     deployment_topic,
@@ -35,7 +38,7 @@ def record_raised_generation(
     """Return the record for a worker whose generation is above the recorded one. The first such worker writes it. Blocking.
 
     Raises:
-        ChangeError: computing the rows again would undo replays, which only `fluvial apply` repeats.
+        ChangeError: computing the rows again would undo replays, which only `fluvial apply` repeats, or leave old rows of a view.
         FluvialError: Kafka does not answer, or does not accept the record.
     """
     try:
@@ -45,9 +48,7 @@ def record_raised_generation(
     rebuilds = dict(deployment.rebuilds)
     if deployed.is_generation_raised:
         # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
-        rebuilds = {
-            name: replace(r, status="removed", topic="", archive="", is_held=False) for name, r in rebuilds.items()
-        }
+        rebuilds = {name: rebuild.as_removed() for name, rebuild in rebuilds.items()}
         with ThreadPoolExecutor(1) as pool:  # planning runs event loops, and the caller may be inside one
             rebuilds |= pool.submit(_plan_reprocessing, settings, catalog, registry, deployed).result()
     has_topic = settings.kafka.topic(deployment_topic(settings.worker.group)) in existing_topics(settings.kafka)
@@ -73,6 +74,10 @@ def _plan_reprocessing(
     except FluvialError as e:  # workers start without Cassandra too
         log.warning("replays may be undone, and only broker timestamps tell which windows lack events: %s", e.message)
         rebuilds = _plan_all(RebuildPlanner(settings, catalog, registry, deployed, None), deployed)
+    planner = RebuildPlanner(settings, catalog, registry, deployed, None)
+    rebuilds |= {
+        view.name: _plan_view(view, planner, deployed) for view in catalog.select_views(settings.worker.pipelines)
+    }
     for name, rebuild in rebuilds.items():
         if rebuild.horizon is not None:
             boundary = iso_from_ms(rebuild.horizon.complete_from)
@@ -84,6 +89,22 @@ def _plan_reprocessing(
             "the workers, it also lets the tables keep their rows until the new ones are complete"
         )
     return rebuilds
+
+
+def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -> Rebuild:
+    """Return the rebuild of a view that has no rows yet.
+
+    Raises:
+        ChangeError: it has some. New rows can have other ids, so they would stand beside the old ones. And the worker would
+            delete the old checkpoints, which may be the only copy of records that Kafka has deleted.
+    """
+    generation = deployed.deployment.worker_generation
+    if has_state(view, deployed):
+        raise ChangeError(
+            f"a worker cannot raise the generation of view {view.name} to {generation}: its former rows would stay",
+            hint=f"with worker.generation={generation}, {APPLY_HINT}",
+        )
+    return planner.plan_view(view, deployed.deployment.raised_by(view.name))
 
 
 def _refuse_to_undo_replays(settings: Settings, catalog: Catalog, rows: StoredRows, deployed: Deployed) -> None:

@@ -15,8 +15,9 @@ from fluvial.plan.descriptions import DIGEST, declaration_digest
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
-from fluvial.transport.deployment import Horizon, Rebuild, RightInput
+from fluvial.transport.deployment import Horizon, Rebuild, RebuildInput
 
 # So many earlier declarations of a pipeline are recognised as outdated.
 EARLIER_DIGESTS = 20
@@ -63,6 +64,30 @@ class RebuildPlanner:
         """Return how far back a topic can be read for a step."""
         # Archives are read one topic after the other, so a join would have to keep a whole side in memory.
         archive = "" if self._plans[topic].upstream or len(self.event_topics(step)) > 1 else self._archive
+        return self._find_reach(topic, archive)
+
+    def table_reaches(self, view: PlannedView) -> dict[str, Reach]:
+        """Return how far back the topic of each of a view's tables can be read."""
+        return {
+            topic: self._find_reach(topic, self._archive if topic in self._catalog.event_topics else "")
+            for topic in view.table_topics.values()
+        }
+
+    def plan_view(self, view: PlannedView, raised_by: int) -> Rebuild:
+        """Return the rebuild of a view. It has no horizon, because any row may depend on any record."""
+        reaches = self.table_reaches(view)
+        return Rebuild(
+            view.digest,
+            raised_by,
+            archive=max((reach.archive for reach in reaches.values()), default=""),
+            earlier_digests=self._earlier_digests(view, self._deployed.deployment.rebuilds.get(view.name)),
+            tables=tuple(
+                RebuildInput(topic, reach.first_offsets, self._deployed.log(topic).end_offsets)
+                for topic, reach in reaches.items()
+            ),
+        )
+
+    def _find_reach(self, topic: str, archive: str) -> Reach:
         if (topic, archive) not in self._reaches:
             rows = self._rows
             readers = self._plans[topic].pipelines
@@ -129,7 +154,7 @@ class RebuildPlanner:
             if topic := step.right_topic:
                 reach = self.reach(step, topic)
                 ends = self._deployed.log(topic).end_offsets
-                rebuild = replace(rebuild, right=RightInput(topic, reach.first_offsets, ends))
+                rebuild = replace(rebuild, right=RebuildInput(topic, reach.first_offsets, ends))
                 limit = widest(limit, self._limit_of_log(step, nearest, reach.cut))
         if rebuild.lost_log is not None:
             limit = widest(limit, self._limit_behind(step, None, rebuild.lost_log))
@@ -162,7 +187,7 @@ class RebuildPlanner:
         complete_from = (cut.baselines_until if needs_baselines else cut.deleted_until) + 1
         return Horizon(min(horizon.skipped_before for horizon in readers), complete_from)
 
-    def _earlier_digests(self, step: Step, before: Rebuild | None) -> tuple[str, ...]:
+    def _earlier_digests(self, step: Step | PlannedView, before: Rebuild | None) -> tuple[str, ...]:
         digests = [*before.earlier_digests, before.digest, *before.rules.values()] if before else []
         digests.append(self._deployed.description(step.name).get(DIGEST, ""))
         for rule in self._catalog.alerts:

@@ -10,6 +10,7 @@ from fluvial.plan.descriptions import declaration_digest
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import (
@@ -30,7 +31,7 @@ log = logging.getLogger(__name__)
 
 
 def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
-    """Return the configured pipelines that a service must not run now, each with the reason.
+    """Return the configured pipelines and views that a service must not run now, each with the reason.
 
     Raises:
         ChangeError: a declaration is neither the deployed one nor an earlier one.
@@ -45,7 +46,13 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
         and (reason := _mismatch(name, step.declared, catalog, deployment.rebuilds[name]))
     }
     extended = with_dependents(steps, reasons)
-    return {name: reasons[0] for name, reasons in extended.items() if isinstance(steps[name].declared, PlannedPipeline)}
+    pipelines = {name: own[0] for name, own in extended.items() if isinstance(steps[name].declared, PlannedPipeline)}
+    return pipelines | {
+        view.name: reason
+        for view in catalog.select_views(settings.worker.pipelines)
+        if view.name in deployment.rebuilds
+        and (reason := _mismatch(view.name, view, catalog, deployment.rebuilds[view.name]))
+    }
 
 
 def require_deployed(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
@@ -69,7 +76,7 @@ def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployme
         log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
     if not reasons:
         return settings
-    names = [pipeline.name for pipeline in catalog.select(settings.worker.pipelines) if pipeline.name not in reasons]
+    names = [one.name for one in catalog.select_results(settings.worker.pipelines) if one.name not in reasons]
     worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
     return settings.model_copy(update={"worker": worker}) if names else None
 
@@ -100,13 +107,18 @@ async def _follow_revisions(settings: Settings, topic: str, revision: int) -> No
                 return
 
 
-def _mismatch(name: str, declared: PlannedPipeline | PlannedRekey, catalog: Catalog, rebuild: Rebuild) -> str:
+def _mismatch(
+    name: str, declared: PlannedPipeline | PlannedRekey | PlannedView, catalog: Catalog, rebuild: Rebuild
+) -> str:
     if rebuild.status == "removed":
         return "it was removed from the deployment"
     if rebuild.status in ("paused", "archive"):
         return "`fluvial apply` is preparing its rebuild"
     rules = {rule.name: rule_fingerprint(rule).digest for rule in catalog.alerts if rule.pipeline == name}
-    digest = declaration_digest(declared) if isinstance(declared, PlannedPipeline) else digest_of(declared)
+    if isinstance(declared, PlannedView):
+        digest = declared.digest
+    else:
+        digest = declaration_digest(declared) if isinstance(declared, PlannedPipeline) else digest_of(declared)
     differing = {own for rule, own in rules.items() if rebuild.rules.get(rule, own) != own} | {digest} - {
         rebuild.digest
     }

@@ -13,10 +13,12 @@ from fluvial.columnar.records import EARLIEST_MS, I64
 from fluvial.correct.replay.ranges import WindowRange
 from fluvial.correct.replay.table_scan import scan_rows
 from fluvial.log.replays import ReplayRecord, ReplayRecords
+from fluvial.log.versions import generation_of
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.query import QueryTable, describe_tables
+from fluvial.query import describe_tables
 from fluvial.query.tables import no_answer
+from fluvial.query.view_versions import VERSION, scan_versions, stored_layouts
 
 # The start of the year 9999.
 LATEST_MS = 253_370_764_800_000
@@ -49,11 +51,24 @@ class StoredRows:
         self.session = session
         self._keyspace = keyspace
         self._stored = session.cluster.metadata.keyspaces.get(keyspace)
-        self._tables = {table.name: table for table in describe_tables(session, keyspace)} if self._stored else {}
+        self._layouts = stored_layouts(session, keyspace)
+        tables = describe_tables(session, keyspace) if self._stored else []
+        self._tables = {table.name: table for table in tables if table.name not in self._layouts}
 
-    def table(self, name: str) -> QueryTable | None:
-        """Return a table of results, if it exists."""
-        return self._tables.get(name)
+    def has_table(self, name: str) -> bool:
+        """Return whether the table of a pipeline or view exists."""
+        return name in self._tables or name in self._layouts
+
+    def scan_view(self, name: str) -> Iterator[pa.Table]:
+        """Yield the primary keys and versions of a view's rows; see `scan_versions`."""
+        if name in self._layouts:
+            yield from scan_versions(self.session, self._keyspace, self._layouts[name])
+
+    def highest_generation(self, name: str) -> int | None:
+        """Read the whole table of a pipeline or view; return None if it has no rows."""
+        generations = [int(numbers(rows, "generation").max()) for rows in self.scan(name)]
+        generations += [generation_of(int(numbers(rows, VERSION).max())) for rows in self.scan_view(name)]
+        return max(generations, default=None)
 
     def replays(self, pipeline: str) -> list[ReplayRecord]:
         """Return the replays of a pipeline, newest first."""

@@ -74,6 +74,11 @@ def pipeline_and_topic(settings: Settings, catalog: Catalog, name: str) -> tuple
     Raises:
         PipelineError: the pipeline is not declared.
     """
+    if any(view.name == name for view in catalog.views):
+        raise PipelineError(
+            f"{name} is a view, which has no replays: workers include all late events by themselves",
+            hint=f"`fluvial audit {name} --recompute` checks its rows, `fluvial apply --rebuild {name}` computes them again",
+        )
     by_name = {p.name: p for p in catalog.pipelines}
     if name not in by_name:
         raise PipelineError(f"unknown pipeline {name!r}", hint=f"declared pipelines: {', '.join(sorted(by_name))}")

@@ -9,7 +9,7 @@ from functools import cached_property
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.steps import Step
-from fluvial.plan.views.nodes import SHUFFLE, Node, Scan
+from fluvial.plan.views.nodes import SHUFFLE, Exchange, Node, Recompute, Scan
 from fluvial.plan.views.results import derive_layout
 
 SHUFFLE_SUFFIX = ".shuffle"
@@ -87,6 +87,24 @@ class PlannedView:
         places = dict.fromkeys(node.traits.place for node in self.nodes)
         return {place: self.shuffle_topic if place == SHUFFLE else self.tables[place].topic for place in places}
 
+    @property
+    def table_topics(self) -> dict[str, str]:
+        """`topics` without its own."""
+        return {place: topic for place, topic in self.topics.items() if place != SHUFFLE}
+
+    @property
+    def route(self) -> list[str]:
+        """The topics in the order in which changes pass them. Its own is repeated for each exchange of the longest way."""
+        exchanges: dict[Node, int] = {}
+        for node in self.nodes:
+            exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in node.inputs), default=0)
+        return [*self.table_topics.values(), *[self.shuffle_topic] * exchanges[self.nodes[-1]]]
+
+    def needs_keys_together(self, table_name: str) -> bool:
+        """Return whether its rows are wrong if a record key of a table has records in several partitions."""
+        own = [node for node in self.nodes if isinstance(node, Recompute) and node.traits.place == table_name]
+        return bool(self.tables[table_name].primary_key) or any(node.traits.partitioning for node in own)
+
     def fields_of(self, table_name: str) -> list[str]:
         """Return the columns of a table that it reads, or needs in order to tell rows apart and to erase them."""
         table = self.tables[table_name]
@@ -106,8 +124,14 @@ class PlannedView:
         tables = [
             (t.name, t.key, t.time, t.identity, t.primary_key, t.version, t.deleted) for t in self.tables.values()
         ]
+        stored = [
+            (table.name, column.name, column.type)
+            for table in self.tables.values()
+            for column in table.columns
+            if column.name in self.fields_of(table.name)
+        ]
         edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
-        plan = repr((self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables))
+        plan = repr((self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored))
         numbers: dict[str, int] = {}
 
         def renumber(match: re.Match[str]) -> str:

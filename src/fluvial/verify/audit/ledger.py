@@ -47,6 +47,8 @@ class LedgerLine:
     repair_due: int = 0
     # 1 during a backlog: the early rows of the covered records may not be published yet.
     holds_rows: int = 0
+    # Of a view that holds rows: it has published all that follows from the records before this offset.
+    published_before: int = 0
     # The filtered events that had no key when they were read, because no version of a lookup gave them one.
     unmatched: int = 0
     # Of a join, before repairs: the right events that matched no left one, and the matches of left events after their first.
@@ -62,6 +64,11 @@ class LedgerLine:
     def outcomes(self) -> int:
         """The sum of all outcomes."""
         return self.ticks + self.aggregated + self.duplicates + self.late + self.dead_lettered + self.filtered
+
+
+def has_published(counts: Mapping[str, int], end: int) -> bool:
+    """Return whether an operator that has read the records before an offset has published their rows, by its ledger."""
+    return not counts.get("holds_rows") or counts.get("published_before", 0) >= end
 
 
 def read_ledger(settings: Settings, catalog: Catalog, partitions: range = EVERY_PARTITION) -> list[LedgerLine]:
