@@ -32,7 +32,7 @@ from fluvial.sinks.writer import CassandraWriter, Urgency
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.deletions import is_deletion
-from fluvial.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records, without_erased
+from fluvial.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
 from fluvial.transport.joined_batches import read_records
@@ -431,7 +431,10 @@ class Sink:
 
 
 def _read_slices(batches: Sequence[FetchedBatch], erased: ErasedOffsets) -> tuple[RecordColumns, list[I64]]:
-    records = without_erased(read_records(batches), erased)
+    records = read_records(batches)
+    if (offsets := erased.get((records.topic, records.partition))) is not None:
+        # Deletions are never skipped: a backup, or a worker that repeats its output, can have brought their rows back.
+        records = select_records(records, np.flatnonzero(is_deletion(records) | ~np.isin(records.offset, offsets)))
     return records, slices_by_key(records)
 
 

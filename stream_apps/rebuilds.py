@@ -1,11 +1,12 @@
 """What rebuilds mean for the stage of one partition: generations, and the records to skip."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
 import numpy as np
 
+from fluvial.columnar.records import Mask
 from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
@@ -34,16 +35,30 @@ def operator_owners(plan: TopicPlan) -> dict[str, str]:
     return owners
 
 
+def view_generations(plans: Iterable[TopicPlan], deployment: DeploymentRecord) -> dict[str, int]:
+    """Return the generation of each view of some plans."""
+    return {view.name: deployment.generation(view.name) for plan in plans for view in plan.views}
+
+
 class StageRebuilds:
-    """The rebuilds of the operators of one partition. They ignore the ``erased`` records."""
+    """The rebuilds of the operators of one partition. Pipelines ignore the ``erased`` records, views their own."""
 
     def __init__(
-        self, plan: TopicPlan, partition: int, deployment: DeploymentRecord, erased: ErasedOffsets = NOTHING_ERASED
+        self,
+        plan: TopicPlan,
+        partition: int,
+        deployment: DeploymentRecord,
+        erased: ErasedOffsets = NOTHING_ERASED,
+        skipped_by_views: Mapping[str, ErasedOffsets] | None = None,
     ) -> None:
         self.deployment = deployment
         self._place = f"{plan.topic}[{partition}]"
         self._partition = partition
         self._erased = erased.get((plan.topic, partition), np.zeros(0, np.int64))
+        self._skipped_by_views = {
+            view.name: (skipped_by_views or {}).get(view.name, NOTHING_ERASED).get((plan.topic, partition))
+            for view in plan.views
+        }
         self._owners = operator_owners(plan)
         self._rereading: dict[str, Rebuild] = {
             operator: rebuild
@@ -102,11 +117,18 @@ class StageRebuilds:
 
     def skip_old_events(self, operator: str, batch: StageBatch) -> StageBatch:
         """Mark what a rebuild must not read again as filtered: erased records, and events before its horizon."""
+        if operator in self._skipped_by_views:
+            offsets = self._skipped_by_views[operator]
+            return batch if offsets is None else _filter_events(batch, np.isin(batch.offset, offsets))
         if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
             return batch
         rebuild = self._rereading[operator]
         is_skipped = np.isin(batch.offset, self._erased)
         if rebuild.horizon is not None:
             is_skipped |= batch.events.longs(self._event_time).values < rebuild.horizon.skipped_before
-        is_skipped &= (batch.kind == EVENT) & (batch.offset < rebuild.end_offsets[self._partition])
-        return replace(batch, kind=np.where(is_skipped, np.uint8(FILTERED), batch.kind)) if is_skipped.any() else batch
+        return _filter_events(batch, is_skipped & (batch.offset < rebuild.end_offsets[self._partition]))
+
+
+def _filter_events(batch: StageBatch, is_chosen: Mask) -> StageBatch:
+    is_skipped = is_chosen & (batch.kind == EVENT)
+    return replace(batch, kind=np.where(is_skipped, np.uint8(FILTERED), batch.kind)) if is_skipped.any() else batch

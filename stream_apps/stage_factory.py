@@ -25,7 +25,8 @@ class StageFactory:
         partitions: the partition counts of the source, rekeyed and checkpoint topics.
         deployment: the recorded rebuilds.
         key_fields: the field that is the record key, for the topics in which misplaced events are counted.
-        erased_for_rebuilds: the records that rebuilds ignore.
+        erased_for_rebuilds: the records that rebuilds of pipelines ignore.
+        skipped_by_views: the erased records that each view ignores.
     """
 
     settings: WorkerSettings
@@ -36,6 +37,7 @@ class StageFactory:
     key_fields: Mapping[str, str] = field(default_factory=dict)
     erased_for_rebuilds: ErasedOffsets = field(default_factory=dict)
     lookups: Lookups = field(default_factory=lambda: NO_LOOKUPS)
+    skipped_by_views: Mapping[str, ErasedOffsets] = field(default_factory=dict)
 
     def new_stage(self, topic: str, partition: int) -> PartitionStage:
         """Return a stage with an empty state."""
@@ -50,7 +52,7 @@ class StageFactory:
             generation=self.settings.generation,
             upstream_partitions=plan.upstream_partitions(self.partitions),
             partitioning=Partitioning(key_field, self.partitions[topic]) if key_field else None,
-            rebuilds=StageRebuilds(plan, partition, self.deployment, self.erased_for_rebuilds),
+            rebuilds=StageRebuilds(plan, partition, self.deployment, self.erased_for_rebuilds, self.skipped_by_views),
             lookups=self.lookups,
             partitions=self.partitions,
             settings=self.settings,

@@ -33,6 +33,8 @@ def erase(
     Kafka cannot delete single records: sinks, replays and live rows ignore them from now on. The output lists where the id
     remains, and until when.
 
+    Workers and sinks erase the id from views, and this command waits for them. If none are running, it does their work.
+
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
     Example: fluvial erase --sensor plant-7/boiler --yes
     """
@@ -49,17 +51,29 @@ def erase(
         typer.echo(f"Nothing is stored under {name} {value} that can be erased.", err=True)
     typer.echo("\nThe id may remain in these places, from which single records cannot be deleted:")
     typer.echo(columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in erasure.remaining()]))
-    if dry_run:
+    if names := ", ".join(view.name for view in erasure.awaited_views):
+        typer.echo(
+            f"\nWorkers and sinks erase it from {names}. If none are running, this command runs them until then."
+        )
+    if dry_run or not (found or erasure.may_be_unfinished):
         return
-    if not found:
-        if erasure.may_be_unfinished:
-            erasure.erase()  # only hides the rows that records of a confirmed erasure may still lead to
-        return
-    if not yes:
+    # If nothing was found, this only completes an erasure that was confirmed earlier.
+    if found and not yes:
         typer.confirm("Delete all of this? It cannot be restored.", abort=True, err=True)
     with progress() as report:
         erasure.erase(report)
+        if erasure.awaited_views:
+            from fluvial.run.erasing import wait_for_views  # slow to import
+
+            wait_for_views(settings, catalog, erasure.awaited_views, report)
+        left = erasure.finish()
+    if not found:
+        return
     typer.echo("\nErased, except in the places that are listed above.")
+    for rows in left:
+        typer.echo(
+            f"{rows.place} has {rows.count:,} rows with the id. Unless it is listed above, they are from other events."
+        )
     if date := erasure.repeat_after():
         typer.echo(f"Repeat this command after {date}: windows that are still open can lead to alerts or rollups.")
 

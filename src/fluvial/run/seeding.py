@@ -23,12 +23,12 @@ from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, St
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.publishing import publish_output
-from fluvial.stream_apps.rebuilds import seed_name
+from fluvial.stream_apps.rebuilds import seed_name, view_generations
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import Rebuild
-from fluvial.transport.erased import read_erased
+from fluvial.transport.erased import read_erased, read_skipped_by_views
 from fluvial.transport.publisher import Publisher
 
 # An interrupted run repeats at most this much work.
@@ -64,6 +64,9 @@ class Seeding:
             self._partitions,
             deployed.deployment,
             erased_for_rebuilds=read_erased(settings.kafka, [topic]),
+            skipped_by_views=read_skipped_by_views(
+                settings.kafka, [topic], view_generations([self._plan], deployed.deployment)
+            ),
             lookups=load_started_lookups(settings, registry, self._plan.pipelines, deployed.deployment),
         )
 

@@ -81,7 +81,7 @@ class Services:
         if members:
             self._report(ProgressStep("services", "ready: they start again with the other pipelines"))
 
-    def wait_for_workers(self, progress: RebuildProgress) -> None:
+    def wait_for_workers(self, progress: RebuildProgress, title: str = "rebuild") -> None:
         """Return when a rebuild has caught up."""
         stall, absent_until = _Stall(), time.monotonic() + (START_SECONDS if self._had_workers else 0.0)
         outdated, patience_seconds = _Stall(), self._outdated_patience_seconds
@@ -100,9 +100,9 @@ class Services:
             activity = f"{backlog.repairs:,} repairs to go" if backlog.done == backlog.total else "records"
             if backlog.is_outdated:
                 activity = "waiting for workers with the current declarations"
-            self._report(ProgressStep("rebuild", f"{backlog.name}: {activity}", backlog.done, backlog.total))
+            self._report(ProgressStep(title, f"{backlog.name}: {activity}", backlog.done, backlog.total))
             time.sleep(POLL_SECONDS)
-        self._report(ProgressStep("rebuild", "ready: the workers have caught up"))
+        self._report(ProgressStep(title, "ready: the workers have caught up"))
 
     def correct_alerts(self) -> None:
         """Do what running workers do by themselves: correct the alerts that have waited for rows to be in their tables."""

@@ -27,6 +27,7 @@ from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.placement import key_fields
+from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
@@ -35,7 +36,7 @@ from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.app import BatchApp
 from fluvial.transport.deployment import read_deployment
-from fluvial.transport.erased import NOTHING_ERASED, read_erased
+from fluvial.transport.erased import NOTHING_ERASED, read_erased, read_skipped_by_views
 from fluvial.transport.gaps import AcceptedGaps
 
 log = logging.getLogger(__name__)
@@ -110,6 +111,7 @@ def build_worker(
         deployment,
         key_fields=key_fields(catalog, plans),
         erased_for_rebuilds=read_erased(settings.kafka, plans) if deployment.rebuilds else NOTHING_ERASED,
+        skipped_by_views=read_skipped_by_views(settings.kafka, plans, view_generations(plans.values(), deployment)),
         lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
     )
     services = WorkerServices(

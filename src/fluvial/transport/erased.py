@@ -11,12 +11,13 @@ import secrets
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 import numpy as np
 
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
+from fluvial.columnar.view_layout import EXACT
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.control import ControlTopic
@@ -50,12 +51,24 @@ class ErasedWindows:
         return cls(field, salt, frozenset(hash_id(salt, value) for value in ids), until_ms, generation)
 
 
+@dataclass(frozen=True, slots=True)
+class MarkedViews:
+    """The generation of each view at the time of an erasure, and the field that has the id.
+
+    These generations have read the records, and remove them at a mark in the log. If they skipped them after a restart, they would
+    not remove what they have already passed on. Other views and later generations skip them.
+    """
+
+    field: str
+    generations: Mapping[str, int]
+
+
 def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
     """Return which rows of a result topic are erased. Only rows from before an erasure cost more than a comparison."""
     is_erased = np.zeros(len(rows), np.bool_)
     for erased in windows:
-        if erased.field not in rows.columns:
-            continue  # the pipeline has another key now
+        if erased.field not in rows.columns or EXACT in rows.columns:
+            continue  # the pipeline has another key now, or a view has replaced it
         is_old = rows.longs("window_start").values <= erased.until_ms
         candidates = np.flatnonzero(rows.ok & is_old & (rows.longs("generation").values <= erased.generation))
         ids = id_texts(rows.columns[erased.field], candidates)
@@ -89,6 +102,34 @@ def read_erased(
     """
     entries = _read_entries(kafka, topics)
     return _offsets_of(e for e in entries if below_generation is None or e["generation"] < below_generation)
+
+
+def read_skipped_by_views(
+    kafka: KafkaSettings, topics: Iterable[str], generations: Mapping[str, int]
+) -> dict[str, ErasedOffsets]:
+    """Return the records that each view skips in its generation; see `MarkedViews`. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    entries = _read_entries(kafka, topics) if generations else []
+    return {
+        view: _offsets_of(entry for entry in entries if not _is_marked(entry, view, generation))
+        for view, generation in generations.items()
+    }
+
+
+def read_marked_fields(kafka: KafkaSettings, topic: str, view: str, generation: int) -> set[str]:
+    """Return the fields by which records of a topic were erased that this generation of a view has read. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    return {entry["views"]["field"] for entry in _read_entries(kafka, [topic]) if _is_marked(entry, view, generation)}
+
+
+def _is_marked(entry: Mapping[str, Any], view: str, generation: int) -> bool:
+    return "views" in entry and generation <= entry["views"]["generations"].get(view, -1)
 
 
 def read_erased_rows(
@@ -143,7 +184,11 @@ class ErasedRowFilter:
 
 
 def store_erased(
-    kafka: KafkaSettings, erased: ErasedOffsets, generation: int, windows: Mapping[str, ErasedWindows] | None = None
+    kafka: KafkaSettings,
+    erased: ErasedOffsets,
+    generation: int,
+    windows: Mapping[str, ErasedWindows] | None = None,
+    views: MarkedViews | None = None,
 ) -> None:
     """Add records, and windows by result topic, to the list. Blocking; returns when Kafka has stored it.
 
@@ -158,10 +203,11 @@ def store_erased(
         # With a partition and no offsets, so that earlier versions can read the list.
         no_offsets = _entry(topic, 0, rows.generation, np.zeros(0, np.int64))
         entries[f"{topic}#{rows.salt}"] = no_offsets | {"windows": stored}
+    marked = {"views": asdict(views)} if views else {}
     for (topic, partition), offsets in sorted(erased.items()):
         for at in range(0, len(offsets), OFFSETS_PER_RECORD):
             part = offsets[at : at + OFFSETS_PER_RECORD]
-            entries[f"{topic}[{partition}]@{part[0]}"] = _entry(topic, partition, generation, part)
+            entries[f"{topic}[{partition}]@{part[0]}"] = _entry(topic, partition, generation, part) | marked
     if entries:
         _write_entries(kafka, entries)
 

@@ -9,6 +9,7 @@ from fluvial.plan.views.nodes import ID, SIGN, Exchange, Map, Node, Recompute, S
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import Failure, consolidate, numbers_of, with_columns
+from fluvial.stream_apps.operators.views.erasure import Purges
 from fluvial.stream_apps.operators.views.hashing import mix
 from fluvial.stream_apps.operators.views.mapping import Mapper
 from fluvial.stream_apps.operators.views.recomputing import Recomputer
@@ -26,11 +27,13 @@ class Refreshed:
     Attributes:
         result: the changes of the view, with the names of its columns. An id has at most one removal and then one addition.
         exchanged: the changes to send, by the number of their exchange.
+        purged: the exchanges whose receivers must purge their stores after these changes.
     """
 
     result: pa.Table | None = None
     exchanged: dict[int, pa.Table] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
+    purged: list[int] = field(default_factory=list)
 
 
 class Dataflow:
@@ -49,16 +52,22 @@ class Dataflow:
             for number, node in own.items()
             if isinstance(node, Recompute)
         }
+        self.purges = Purges(view, place)
         #: The changes since the last refresh.
         self.inbox: dict[int, list[Segment]] = {}
 
     @property
     def is_dirty(self) -> bool:
         """Whether a refresh has anything to do."""
-        return bool(self.inbox) or any(len(recomputer.dirty) for recomputer in self.recomputers.values())
+        return bool(self.inbox or self.purges.pending) or any(
+            len(recomputer.dirty) for recomputer in self.recomputers.values()
+        )
 
     def receive(self, channel: int, changes: pa.Buffer) -> None:
-        """Keep serialized changes of `TABLE` or of an exchange for the next refresh."""
+        """Keep serialized changes of `TABLE` or of an exchange for the next refresh. No bytes mean a purge."""
+        if not changes.size:
+            self.purges.pending.add(channel)
+            return
         self.inbox.setdefault(channel, []).append(Segment(self._workspace, changes))
 
     def refresh(self, *, is_backlog: bool) -> Refreshed:
@@ -91,6 +100,7 @@ class Dataflow:
                 outputs[node] = changes
         if (result := outputs.get(view.nodes[-1])) is not None:
             refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
+        refreshed.purged = self.purges.advance(self.recomputers)
         return refreshed
 
     def state(self) -> State:
@@ -102,10 +112,11 @@ class Dataflow:
         }
         for number, recomputer in self.recomputers.items():
             state |= with_prefix(f"node{number}", recomputer.state())
-        return state
+        return state | self.purges.state()
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
+        self.purges.restore(arrays)
         for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
             self.inbox.setdefault(channel, []).append(
                 Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"])

@@ -34,16 +34,15 @@ from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.changes import Failure
 from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
+from fluvial.stream_apps.operators.views.erasure import erase_rows
+from fluvial.stream_apps.operators.views.marks import ErasureMark, mark_record, read_erasure_marks
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
 from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.stream_apps.operators.views.workspace import open_workspace
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, DeadLetter, report_left_out_row
-from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
+from fluvial.transport.record_batches import null_value_longs
 
-# No event has this record key. A compacted topic rejects records without one.
-MARK_KEY = b"\0fluvial-views"
 # Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
 REFRESH_BYTES = 8 << 20
 RECORD_OVERHEAD_BYTES = 32
@@ -79,6 +78,8 @@ class ViewOperator(Operator):
         self._awaits_mark = False
         self._is_rested = False
         self._marked_at = -np.inf
+        # For the ledger: all that follows from the records before this offset is published.
+        self._published_before = 0
 
     def process(self, flow: Flow) -> None:
         """Collect the changes in a batch, and refresh at its marks.
@@ -101,13 +102,15 @@ class ViewOperator(Operator):
         record_rows = np.searchsorted(flow.records.offset, batch.offset)
         generations = null_value_longs(flow.records, self._mark_header)
         marks = np.flatnonzero((generations.valid & (generations.values == self._context.generation))[record_rows])
+        erasures = read_erasure_marks(flow.records, record_rows[(batch.kind != EVENT) & (batch.tick == EARLIEST_MS)])
+        stops = np.append(marks, batch.offset.searchsorted(list(erasures)))
         sizes = np.append(
             0, np.cumsum((flow.records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * (batch.kind == EVENT))
         )
         begin = 0
         while begin < len(batch):
             full_at = int(sizes.searchsorted(sizes[begin] + REFRESH_BYTES - self._unrefreshed_bytes)) - 1
-            marked_at = int(marks[marks >= begin].min(initial=len(batch)))
+            marked_at = int(stops[stops >= begin].min(initial=len(batch)))
             last = min(full_at, marked_at)
             end = min(last + 1, len(batch))
             self._collect(batch, begin, end)
@@ -115,6 +118,8 @@ class ViewOperator(Operator):
                 self.dirty_since_ms = int(flow.records.timestamp[record_rows[begin]])
             self._unrefreshed_bytes += int(sizes[end] - sizes[begin])
             if last < len(batch):
+                if erasure := erasures.get(int(batch.offset[last])):
+                    self._erase(erasure)
                 self._refresh(flow, int(record_rows[last]), is_backlog=last != marked_at)
             begin = end
         if len(marks):
@@ -146,6 +151,13 @@ class ViewOperator(Operator):
             self.dataflow.receive(TABLE, serialize_rows(changes))
         return 0 if table.primary_key else len(rows) - len(changes)
 
+    def _erase(self, mark: ErasureMark) -> None:
+        if self._table is None or mark.column not in self._table.schema.names:
+            return
+        if len(changes := erase_rows(self._table, mark)):
+            self.dataflow.receive(TABLE, serialize_rows(changes))
+        self.dataflow.purges.begin_at_table()
+
     def _refresh(self, flow: Flow, record_row: int, *, is_backlog: bool) -> None:
         context = self._context
         offset = int(flow.records.offset[record_row])
@@ -154,14 +166,19 @@ class ViewOperator(Operator):
         refreshed = self.dataflow.refresh(is_backlog=is_backlog)
         if not self.dataflow.is_dirty:
             self.dirty_since_ms = None
+            self._published_before = offset + 1
         if refreshed.result is not None:
             flow.output.views.append(
                 ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset, time_ms)
             )
-        for number, changes in refreshed.exchanged.items():
+        for number in sorted({*refreshed.exchanged, *refreshed.purged}):
             exchange = self.view.nodes[number]
             assert isinstance(exchange, Exchange)
-            pieces = list(cut_pieces(exchange, changes, context.partitions[self.view.shuffle_topic]))
+            partitions = context.partitions[self.view.shuffle_topic]
+            changes = refreshed.exchanged.get(number)
+            pieces = [] if changes is None else list(cut_pieces(exchange, changes, partitions))
+            if number in refreshed.purged:
+                pieces += [Piece(partition, b"", is_last=True) for partition in range(partitions)]
             flow.output.plain.append(
                 self._as_records(pieces, {"node": number, "sender_offset": offset, "event_time": time_ms})
             )
@@ -201,19 +218,15 @@ class ViewOperator(Operator):
             return
         self._awaits_mark = True
         self._is_rested = False
-        # To pipelines, it is a tick for the earliest possible time, which changes no window.
-        headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (self._mark_header, b"%d" % self._context.generation))
-        if self._context.plan.upstream is None:
-            output.marks.append(ProducerRecord(MARK_KEY, None, headers, self._context.partition))
-        else:
-            output.marks.append(
-                ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), self._context.partition)
-            )
+        context = self._context
+        output.marks.append(mark_record(context.plan, context.partition, self._mark_header, b"%d" % context.generation))
 
     def ledger(self) -> dict[str, int]:
         """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows."""
         counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
-        return counts | ({"holds_rows": 1} if self.dataflow.is_dirty else {})
+        return counts | (
+            {"holds_rows": 1, "published_before": self._published_before} if self.dataflow.is_dirty else {}
+        )
 
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:
         """Return the size of its stored rows."""

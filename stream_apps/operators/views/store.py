@@ -143,6 +143,11 @@ class Store:
         self._long_merge = None
         self._advance(_Merge(0, len(self._runs), steps=1))
 
+    def purge(self) -> None:
+        """Make sure that no segment has a removed row."""
+        if any(run.removals for run in self._runs):
+            self.compact()
+
     def state(self) -> State:
         """Return the segments, for a checkpoint."""
         state: State = {

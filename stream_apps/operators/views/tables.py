@@ -62,6 +62,11 @@ class StoredTable:
         changes = self._replace_versions(records) if self.declared.primary_key else self._drop_repetitions(records)
         return changes.drop_columns([SCOPE, POSITION])
 
+    def remove(self, rows: pa.Table) -> pa.Table:
+        """Remove rows of the store as if their records had never come, and return the changes."""
+        changes = self.store.write(with_sign(rows, REMOVED)).drop_columns([SCOPE, POSITION])
+        return self._without_deleted(changes) if self.declared.primary_key else changes
+
     def _drop_repetitions(self, events: pa.Table) -> pa.Table:
         table = self.declared
         ids = numbers_of(events, ID)
@@ -114,9 +119,11 @@ class StoredTable:
         written = take_rows(versions, newest[is_written])
         written = with_columns(written, {TOMBSTONE: pc.or_(written[TOMBSTONE].fill_null(False), is_buried[is_written])})
         removed = with_sign(take_rows(stored, is_replaced), REMOVED)
-        changes = self.store.write(pa.concat_tables([removed, written]))
         # A deleted row stays in the store: its version keeps an older record from bringing it back.
-        is_deleted = pc.or_(changes[TOMBSTONE], changes[table.deleted or TOMBSTONE].fill_null(False))
+        return self._without_deleted(self.store.write(pa.concat_tables([removed, written])))
+
+    def _without_deleted(self, changes: pa.Table) -> pa.Table:
+        is_deleted = pc.or_(changes[TOMBSTONE], changes[self.declared.deleted or TOMBSTONE].fill_null(False))
         return changes.drop_columns([TOMBSTONE]).filter(pc.invert(is_deleted))
 
     def _find_buried(self, versions: pa.Table, order: I64, newest: I64, first_record: int) -> Mask:

@@ -2,8 +2,10 @@
 
 Rows of tables are deleted (`tables`) and archives are rewritten. Kafka cannot delete single records, so those with the id
 (`topics`) are added to the list in `fluvial.transport.erased`, and reported with the date of their deletion (`remaining`).
+Workers erase the id from `views`.
 """
 
-from fluvial.correct.erase.run import Erasure, ErasureError, Found
+from fluvial.correct.erase.remaining import Found
+from fluvial.correct.erase.run import Erasure, ErasureError
 
 __all__ = ["Erasure", "ErasureError", "Found"]

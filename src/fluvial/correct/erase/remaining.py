@@ -1,4 +1,4 @@
-"""Where an id remains after an erasure, and until when."""
+"""Where an id is stored, where it remains after an erasure, and until when."""
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -14,6 +14,15 @@ from fluvial.transport.admin import KafkaAdmin
 SEGMENT_MS = 7 * 86_400_000
 UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
 UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """What is stored in one place: ``count`` events, rows or series."""
+
+    place: str
+    what: str
+    count: int
 
 
 @dataclass(frozen=True, slots=True)

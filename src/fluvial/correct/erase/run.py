@@ -1,11 +1,12 @@
 """One erasure: find what is stored under an id in Kafka, Cassandra and archives, and then erase it."""
 
 import asyncio
+import re
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from uuid import UUID
 
 import numpy as np
 
@@ -19,6 +20,7 @@ from fluvial.correct.erase.archives import find_missing_archives, list_archives
 from fluvial.correct.erase.remaining import (
     UNTIL_COMPACTION,
     UNTIL_REPROCESSING,
+    Found,
     Remaining,
     columns_naming,
     date_text,
@@ -26,15 +28,18 @@ from fluvial.correct.erase.remaining import (
 )
 from fluvial.correct.erase.tables import ExpectedRows, SubjectTables, TableRows
 from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
+from fluvial.correct.erase.views import ViewErasure
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import FluvialError
 from fluvial.log.sources import TopicSource
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.planned import PlannedView
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.query import describe_tables
 from fluvial.query.tables import CATALOGUE, no_answer
+from fluvial.query.view_versions import stored_layouts
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
@@ -52,18 +57,11 @@ from fluvial.transport.erased import (
 from fluvial.transport.messages import write_records
 from fluvial.transport.offsets import PartitionId
 
+_INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
+
 
 class ErasureError(FluvialError):
     """Nothing can be stored under the given field."""
-
-
-@dataclass(frozen=True, slots=True)
-class Found:
-    """What is stored in one place: ``count`` events, rows or series."""
-
-    place: str
-    what: str
-    count: int
 
 
 class Erasure:
@@ -85,7 +83,9 @@ class Erasure:
             )
         self._settings = settings
         self._catalog = catalog
-        self._subject = Subject(name, frozenset(stored_ids(settings.gateway, name, value)))
+        self._subject = Subject(
+            name, frozenset({*stored_ids(settings.gateway, name, value), *_as_sql_values(catalog, name, value)})
+        )
         self._archives = list_archives(settings, archives)
         self._topics = searched_topics(catalog, name)
         self._erased_before = NOTHING_ERASED
@@ -100,6 +100,9 @@ class Erasure:
         self._archived: list[tuple[Place, str]] = []
         # The record keys of its versions, by the topic of each lookup.
         self._version_keys: dict[str, list[str]] = defaultdict(list)
+        self._searched: dict[str, Mapping[int, tuple[int, int]]] = {}
+        self._views = ViewErasure(settings, catalog, self._subject)
+        self._has_views = bool(catalog.views)
 
     def find(self, report: ReportProgress = no_report) -> list[Found]:
         """Return what is stored and not erased yet, place by place.
@@ -113,12 +116,13 @@ class Erasure:
             places = [
                 *self._find_in_kafka(matchers, report),
                 *self._find_in_tables(report),
+                *(self._views.find(self._searched, self._topics_with_id) if self._has_views else ()),
                 *self._find_in_archives(matchers, report),
             ]
         return [place for place in places if place.count]
 
     def erase(self, report: ReportProgress = no_report) -> None:
-        """Erase what `find` has found. If this is interrupted, repeat both.
+        """Erase what `find` has found. If this is interrupted, repeat both. With views, `finish` must follow.
 
         Raises:
             ProvisioningError: Kafka has no topic for the list of erased records.
@@ -131,14 +135,32 @@ class Erasure:
             for place, topic in self._archived:
                 report(ProgressStep("archive", f"{topic} in {place}"))
                 erase_archived(place, topic, matchers[topic].in_archived)
+            for partition, arrivals in self._views.mark(matchers):
+                self._offsets[partition].append(arrivals)
         for topic, keys in self._version_keys.items():
             write_records(kafka, topic, dict.fromkeys(keys))
         # Replays and rebuilds take a generation, and then read this list. An erasure writes the list, and then reads their
         # generations. So each of them either ignores the records, or writes below the tombstones.
-        offsets = {place: np.sort(np.concatenate(parts)) for place, parts in self._offsets.items()}
-        store_erased(kafka, offsets, self._settings.worker.generation)
+        offsets = {place: np.unique(np.concatenate(parts)) for place, parts in self._offsets.items()}
+        store_erased(kafka, offsets, self._settings.worker.generation, views=self._views.read_generations())
         self._deployment = read_deployment(self._settings)
         store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
+
+    @property
+    def awaited_views(self) -> Sequence[PlannedView]:
+        """The views whose workers and sinks must catch up between `erase` and `finish`."""
+        return self._views.awaited
+
+    def finish(self) -> list[Found]:
+        """Erase what views have left behind. Return the rows of their tables that still have the id.
+
+        Raises:
+            FluvialError: a server does not answer.
+        """
+        if not self._has_views:
+            return []
+        with self._matchers() as matchers:
+            return self._views.finish(matchers)
 
     @property
     def may_be_unfinished(self) -> bool:
@@ -162,11 +184,13 @@ class Erasure:
                 aggregates.append(Remaining(f"column {column} of {pipeline.name}", until))
                 if pipeline.result_topic in self._existing_topics:
                     published_ms[pipeline.result_topic] = now_ms + pipeline.idle_timeout_ms
+        checkpoints = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
         return [
             *remaining_in_topics(self._settings.kafka, published_ms),
             *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
             # They keep the names of keys after all records have expired, so nothing shows that they do not have the id.
-            Remaining(self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group)), UNTIL_REPROCESSING),
+            *([Remaining(checkpoints, UNTIL_REPROCESSING)] if self._catalog.pipelines else []),
+            *(one for one in self._views.remaining(now_ms) if one.place not in published_ms),
             *aggregates,
             *find_missing_archives(self._archives),
             *(
@@ -179,6 +203,7 @@ class Erasure:
     def repeat_after(self) -> str | None:
         """Return the date after which to erase again, if windows that are open can lead to records that nothing ignores."""
         result_topics = {pipeline.result_topic for pipeline in self._catalog.pipelines}
+        result_topics -= {topic for view in self._catalog.views for topic in view.topics.values()}
         if not self._offsets or result_topics.issuperset(self._topics_of_open_windows()):
             return None
         return date_text(time.time_ns() // 1_000_000 + self._longest_open_ms())
@@ -199,7 +224,7 @@ class Erasure:
     async def _read_topic(self, matcher: RecordMatcher, report: ReportProgress) -> int:
         count = 0
         async with TopicSource(self._settings.kafka, matcher.topic.name) as source:
-            bounds = (await source.extent(0)).bounds
+            bounds = self._searched[matcher.topic.name] = (await source.extent(0)).bounds
             done = 0
             total = sum(end - first for first, end in bounds.values())
             async for batch in source.read(bounds):
@@ -213,10 +238,11 @@ class Erasure:
         records = select_records(records, np.flatnonzero(matcher.in_records(records)))
         if len(records):
             self._topics_with_id.add(records.topic)
-            if not matcher.topic.lookup_field and matcher.topic.wraps is None and not matcher.topic.is_alerts:
+            topic = matcher.topic
+            if not (topic.lookup_field or topic.wraps or topic.is_alerts or topic.view_fields):
                 self._add_windows(matcher, records)
         records = without_erased(records, self._erased_before)
-        if len(records):
+        if len(records) and not matcher.topic.view_fields:  # `finish` lists those, when they are outdated
             self._offsets[records.topic, records.partition].append(records.offset)
             if matcher.topic.lookup_field:
                 self._version_keys[records.topic] += [
@@ -276,7 +302,11 @@ class Erasure:
         lifetimes = table_lifetimes(self._catalog.pipelines, self._settings.sink)
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             tables = SubjectTables(session, self._subject, self._catalog.pipelines)
+            view_tables = stored_layouts(session, cassandra.keyspace)
+            self._has_views |= bool(view_tables)
             for table in describe_tables(session, cassandra.keyspace):
+                if table.name in view_tables:
+                    continue
                 report(ProgressStep("tables", table.name))
                 try:
                     rows = tables.find(table, lifetime_of(table.name, lifetimes))
@@ -331,4 +361,29 @@ def _id_fields(catalog: Catalog) -> set[str]:
     for pipeline in catalog.pipelines:
         if without_key.intersection(upstream_topics(catalog, pipeline)):
             fields.update(pipeline.key)
+    for table in catalog.tables.values():
+        names = {table.key, *table.primary_key}
+        if table.topic in without_key:
+            names |= {name for view in catalog.views if table.name in view.tables for name in view.key}
+        fields |= {
+            c.name
+            for c in table.columns
+            if c.name in names and table.topic in catalog.event_topics and _is_id_type(c.type)
+        }
     return fields
+
+
+def _is_id_type(sql_type: str) -> bool:
+    return sql_type in ("VARCHAR", "UUID") or bool(_INTEGER_TYPES.fullmatch(sql_type))
+
+
+def _as_sql_values(catalog: Catalog, field: str, text: str) -> Iterator[str]:
+    """Yield an id as the columns of its name store it: 007 as 7, and a UUID in lower case."""
+    types = {
+        c.type for view in catalog.views for table in view.tables.values() for c in table.columns if c.name == field
+    }
+    with suppress(ValueError):
+        if types == {"UUID"}:
+            yield str(UUID(text))
+        elif types and all(map(_INTEGER_TYPES.fullmatch, types)):
+            yield str(int(text))

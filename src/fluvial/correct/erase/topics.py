@@ -17,6 +17,8 @@ from fluvial.declare.joins import RIGHT_PREFIX
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.nodes import Map, Scan
+from fluvial.plan.views.planned import PlannedView
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.query import parse_key
 from fluvial.stream_apps.operators.alerts.corrections.messages import requests_with_fields
@@ -49,6 +51,7 @@ class SearchedTopic:
         is_alerts: whether its values are alerts, whose key contains the id.
         wraps: the topic whose records are the payloads of these late events or dead letters.
         lookup_field: if these are the versions of a lookup, the field that has the id there.
+        view_fields: if these are the rows of a view, the fields that have the id there.
     """
 
     name: str
@@ -57,6 +60,7 @@ class SearchedTopic:
     is_alerts: bool = False
     wraps: "SearchedTopic | None" = None
     lookup_field: str = ""
+    view_fields: tuple[str, ...] = ()
 
 
 def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
@@ -67,6 +71,8 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
     record_keys |= {rekey.topic: rekey.key for rekey in catalog.rekeys}
     record_keys |= {pipeline.result_topic: pipeline.key for pipeline in catalog.pipelines}
     topics: dict[str, SearchedTopic] = {}
+    views = {view.result_topic: view for view in catalog.views}
+    shuffle_topics = {view.shuffle_topic for view in catalog.views}
     for topic in catalog.topics:
         if topic.role in ("late", "dead-letter"):
             suffix = LATE_SUFFIX if topic.role == "late" else DEAD_LETTER_SUFFIX
@@ -80,12 +86,27 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
             joined_on = {other.event_field for p in catalog.pipelines for other in p.join if other.name == lookup.name}
             if _id_columns(topic.schema, name := lookup.key if field in joined_on else field):
                 topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, lookup_field=name)
-        elif _id_columns(topic.schema, field):
+        elif view := views.get(topic.name):
+            if fields := tuple(view.layout.fields[name] for name in id_columns_of_view(view, field)):
+                topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, view_fields=fields)
+        elif topic.name not in shuffle_topics and _id_columns(topic.schema, field):
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, record_keys.get(topic.name) == (field,))
     if field == "author_id":  # feeds write it, but no pipeline has to read it
         name = catalog.kafka.topic(DELETIONS)
         topics.setdefault(name, SearchedTopic(name, load_schema(DELETION), is_keyed_by_id=True))
     return list(topics.values())
+
+
+def id_columns_of_view(view: PlannedView, field: str) -> list[str]:
+    """Return the columns of a view that have the name of a field, or pass its values on under another name."""
+    copies: set[str] = set()
+    for node in view.nodes:
+        if isinstance(node, Scan):
+            copies |= {column for column, name in node.fields.items() if name == field}
+        elif isinstance(node, Map):
+            copies |= {column for column, expression in node.computed.items() if expression in copies}
+    outputs = zip(view.columns, view.outputs, strict=True)
+    return [column.name for column, output in outputs if column.name == field or output in copies]
 
 
 def _copy_of(name: str, topics: Mapping[str, SearchedTopic]) -> SearchedTopic | None:
@@ -113,7 +134,7 @@ class RecordMatcher:
         self._subject = subject
         self._ids = [text.encode() for text in subject.ids]
         self._pipelines = pipelines
-        self._columns = _id_columns(topic.schema, topic.lookup_field or subject.field)
+        self._columns = topic.view_fields or _id_columns(topic.schema, topic.lookup_field or subject.field)
         self._decoder = Decoder(dict(topic.schema), schemas)
         self._wrapped = RecordMatcher(topic.wraps, subject, pipelines, schemas) if topic.wraps else None
 
@@ -152,7 +173,7 @@ class RecordMatcher:
         names = [*map(column_name, self._columns), *(["record_key"] if self.topic.is_keyed_by_id else [])]
         matches = np.zeros(rows.num_rows, np.bool_)
         for name in set(names) & set(rows.column_names):  # older files may lack a field
-            matches |= _arrow_has_id(rows[name].combine_chunks(), self._ids)
+            matches |= arrow_has_id(rows[name].combine_chunks(), self._ids)
         return matches
 
     def _in_alert_requests(self, records: RecordColumns) -> Mask:
@@ -195,10 +216,11 @@ def rows_with_key(keys: Spans, values: Iterable[bytes]) -> I64:
     return np.sort(np.concatenate(parts))
 
 
-def _arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
+def arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
+    """Return the same as `has_id`, for an Arrow array."""
     if pa.types.is_list(column.type):
         matches = np.zeros(len(column), np.bool_)
-        matches[np.asarray(pc.list_parent_indices(column))[_arrow_has_id(column.flatten(), ids)]] = True
+        matches[np.asarray(pc.list_parent_indices(column))[arrow_has_id(column.flatten(), ids)]] = True
         return matches
     texts = column if pa.types.is_binary(column.type) else column.cast(pa.string()).cast(pa.binary())
     return np.asarray(pc.is_in(texts, pa.array(sorted(ids), pa.binary())))

@@ -1,0 +1,31 @@
+"""Wait until views have published an erasure."""
+
+from collections.abc import Sequence
+
+from fluvial.correct.rebuild import UnfinishedError
+from fluvial.correct.rebuild.progress import RebuildProgress
+from fluvial.diagnostics.progress import ReportProgress
+from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
+from fluvial.plan.views.planned import PlannedView
+from fluvial.run.waiting import Services
+from fluvial.settings import Settings
+from fluvial.transport.deployment import read_deployment
+
+
+def wait_for_views(settings: Settings, catalog: Catalog, views: Sequence[PlannedView], report: ReportProgress) -> None:
+    """Return when their tables have all that follows from the log. If no workers or sinks are running, do their work.
+
+    Raises:
+        UnfinishedError: that is not possible now.
+    """
+    try:
+        services = Services(settings, catalog, report)
+        services.wait_for_workers(RebuildProgress(settings, read_deployment(settings), views), "views")
+        services.wait_for_sinks([view.result_topic for view in views])
+    except FluvialError as e:
+        names = ", ".join(view.name for view in views)
+        raise UnfinishedError(
+            f"the erasure is recorded, but {names} may still have the id: {e.message}",
+            hint="let workers and sinks catch up (see `fluvial status` and `fluvial plan`), then repeat this command",
+        ) from None

@@ -1,0 +1,70 @@
+"""Erases ids from the state of a view, at an `ErasureMark`.
+
+The rows of the table flow on as ordinary removals, which correct every derived row. But a store keeps a removed row in its segments
+until they are merged. So a *purge* follows the removals from node to node, and compacts the stores of each one as soon as it has
+no dirty rows left. Through an exchange, it travels as a stream without bytes.
+"""
+
+from collections.abc import Mapping
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.engine.snapshots import State
+from fluvial.plan.views.nodes import Exchange, Node, Scan
+from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.operators.views.changes import take_rows
+from fluvial.stream_apps.operators.views.marks import ErasureMark
+from fluvial.stream_apps.operators.views.recomputing import Recomputer
+from fluvial.stream_apps.operators.views.tables import StoredTable
+
+
+def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table:
+    """Remove the rows of a mark from a table that stores its column, and return the changes."""
+    parts = [take_rows(rows, mark.matches(rows[mark.column].combine_chunks())) for rows in table.store.scan()]
+    changes = table.remove(pa.concat_tables([table.store.empty, *parts]))
+    table.store.purge()
+    return changes
+
+
+class Purges:
+    """The purges of one place. ``pending`` has the numbers of the nodes that they have reached."""
+
+    def __init__(self, view: PlannedView, place: str) -> None:
+        self._nodes = view.nodes
+        self._place = place
+        self.pending: set[int] = set()
+
+    def begin_at_table(self) -> None:
+        """Start one. Do so even if no row was erased: an earlier version of a row may have had the id."""
+        self.pending |= {
+            number for number, node in enumerate(self._nodes) if isinstance(node, Scan) and node.table == self._place
+        }
+
+    def advance(self, recomputers: Mapping[int, Recomputer]) -> list[int]:
+        """Compact what a refresh has left clean, and return the exchanges through which purges continue."""
+        purged: set[Node] = set()
+        exchanges = []
+        for number, node in enumerate(self._nodes if self.pending else ()):
+            if not purged.isdisjoint(node.inputs):
+                if isinstance(node, Exchange):
+                    exchanges.append(number)
+                else:
+                    self.pending.add(number)
+            recomputer = recomputers.get(number)
+            if number not in self.pending or (recomputer is not None and len(recomputer.dirty)):
+                continue
+            for store in recomputer.stores if recomputer else ():
+                store.purge()
+            self.pending.remove(number)
+            purged.add(node)
+        return exchanges
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        return {"purges": np.array(sorted(self.pending), np.int64)}
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self.pending = set(arrays["purges"].tolist())
