@@ -68,8 +68,12 @@ class Partitioning:
 
 
 def key_fields(catalog: Catalog, plans: Mapping[str, TopicPlan]) -> dict[str, str]:
-    """Return the key field of each topic whose pipelines rely on producers to keep the events of a key together."""
-    topics = [catalog.event_topics[name] for name, plan in plans.items() if plan.pipelines and plan.upstream is None]
+    """Return the key field of each topic whose readers rely on producers to keep the events of a key together."""
+    topics = [
+        topic
+        for name, topic in catalog.event_topics.items()
+        if name in plans and (plans[name].pipelines or plans[name].keyed_views)
+    ]
     return {topic.name: topic.key for topic in topics if topic.key is not None}
 
 

@@ -14,8 +14,8 @@ from confluent_kafka.admin import NewPartitions
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter
 from fluvial.cassandra import connected
-from fluvial.correct.rebuild.deployed import read_logs
 from fluvial.diagnostics import failpoints
+from fluvial.log.bounds import read_logs
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.provision.topics import delete_topics

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
+from fluvial.cli.audited_views import format_views
 from fluvial.cli.console import columns, print_error, progress
 from fluvial.cli.copy_audit_view import format_copies
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
@@ -64,7 +65,7 @@ def register(app: typer.Typer) -> None:
 
 def audit(
     pipeline: Annotated[
-        list[str] | None, typer.Argument(help="Pipelines to audit. [default: all that the worker runs]")
+        list[str] | None, typer.Argument(help="Pipelines and views to audit. [default: all that the worker runs]")
     ] = None,
     recompute: Annotated[
         bool, typer.Option("--recompute", help="Recompute the rows from the log and compare every cell in Cassandra.")
@@ -93,14 +94,14 @@ def audit(
 
     The ledger in the workers' newest checkpoints is compared with the log and with the topics of late events and dead
     letters, and the copy of each external topic with its source. With --recompute, an independent implementation
-    recomputes the rows from the log and compares them with Cassandra, including write timestamps. Exit codes:
-    0 correct, 1 problems found, 2 could not be verified.
+    recomputes the rows from the log and compares them with Cassandra, including write timestamps. For a view, DuckDB
+    runs its SELECT. Exit codes: 0 correct, 1 problems found, 2 could not be verified.
 
     Example: fluvial audit sensor_minute --recompute --sample 100
     """
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.verify.audit.auditor import Auditor, RowAuditOptions
-    from fluvial.verify.audit.log import RowSelection
+    from fluvial.verify.audit.auditor import Auditor
+    from fluvial.verify.audit.log import RowAuditOptions, RowSelection
     from fluvial.verify.oracle.recompute import WindowStarts
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
@@ -132,6 +133,8 @@ def audit(
     typer.echo(_audit_as_json(found) if fmt == "json" else _audit_as_text(found, by_partition=by_partition))
     if not found.ok:
         raise typer.Exit(WRONG)
+    if found.undecided_views:
+        raise typer.Exit(UNKNOWN)
 
 
 def _audit_as_text(audit: "Audit", *, by_partition: bool) -> str:
@@ -145,13 +148,15 @@ def _audit_as_text(audit: "Audit", *, by_partition: bool) -> str:
     parts += [f"{split.problem}.\n  Cause: {split.cause}.\n  Remedy: {split.remedy}." for split in audit.split_topics]
     if notes := list(_notes(audit)):
         parts.append("\n".join(notes))
+    if audit.views:
+        parts.append(format_views(audit.views))
     if audit.copies:
         parts.append(format_copies(audit.copies))
     return "\n\n".join([*parts, _verdict(audit)])
 
 
 def _audit_as_json(audit: "Audit") -> str:
-    """Format everything as one JSON document with ``ok``, ``books``, ``tables``, ``split_keys`` and ``copies``."""
+    """Format everything as one JSON document with ``ok``, ``books``, ``tables``, ``split_keys``, ``copies`` and ``views``."""
     ledgers = [
         asdict(line)
         | {"ok": not line.problems, "waiting": line.waiting, "gaps": line.log.gaps}
@@ -185,7 +190,15 @@ def _audit_as_json(audit: "Audit") -> str:
         for split in audit.split_topics
     ]
     copies = [asdict(copy) | {"ok": not copy.problems} for copy in audit.copies]
-    document = {"ok": audit.ok, "books": ledgers, "tables": tables, "split_keys": split_keys, "copies": copies}
+    views = [asdict(view) | {"ok": not view.problems and not view.doubts} for view in audit.views]
+    document = {
+        "ok": audit.ok and not audit.undecided_views,
+        "books": ledgers,
+        "tables": tables,
+        "split_keys": split_keys,
+        "copies": copies,
+        "views": views,
+    }
     return json.dumps(document, default=str)
 
 
@@ -289,11 +302,18 @@ def _notes(audit: "Audit") -> Iterator[str]:
 
 
 def _verdict(audit: "Audit") -> str:
+    if audit.ok and audit.undecided_views:
+        return f"Not verified: {', '.join(audit.undecided_views)}. No other problems were found."
     if audit.ok:
         read = sum({(line.topic, line.partition): line.log.present for line in audit.lines}.values())
         cells = sum(t.cells for t in audit.tables)
         compared = f"; {cells:,} cells compared, all equal" if audit.tables else ""
-        if unchecked := sum(map(_count_unchecked, audit.tables)):
+        if audit.views:
+            compared += f"; {sum(view.equal for view in audit.views):,} rows of views are equal"
+        unchecked = sum(map(_count_unchecked, audit.tables)) + sum(
+            sum(view.not_compared.values()) for view in audit.views
+        )
+        if unchecked:
             compared += f"; {unchecked:,} rows not compared"
         if skipped := [copy.topic for copy in audit.copies if copy.skip_reason]:
             compared += f"; copies not compared: {', '.join(skipped)}"
@@ -303,6 +323,8 @@ def _verdict(audit: "Audit") -> str:
     counts = [f"{ledgers} in the ledger"]
     if audit.tables:
         counts.append(f"{rows} in the tables")
+    if audit.views:
+        counts.append(f"{sum(view.problems for view in audit.views)} in the views")
     if audit.copies:
         counts.append(f"{sum(copy.problems for copy in audit.copies)} in the copies")
     if audit.split_topics:

@@ -6,7 +6,17 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from fluvial.archive.locations import storage_at
-from fluvial.archive.reader import Place, archived_bounds, archived_gaps, archived_partitions, first_since, read_archive
+from fluvial.archive.reader import (
+    Place,
+    archived_bounds,
+    archived_files,
+    archived_gaps,
+    archived_partitions,
+    first_since,
+    open_file,
+    read_archive,
+)
+from fluvial.log.bounds import Log
 from fluvial.log.replays import ReplayError
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin, partitions_of
@@ -159,3 +169,22 @@ class ArchiveSource:
             gap_ends = [after for _, after in archived_gaps(*location) if start is not None and after <= start[0]]
             bounds[partition] = max([first, *gap_ends]), end
         return LogExtent(bounds, since)
+
+
+def archived_ranges(archive: str, topic: str, log: Log) -> dict[int, tuple[int, int]]:
+    """Return the archived offsets without a gap that lead into the log, for the partitions whose log starts later. Blocking.
+
+    Raises:
+        ArchiveError: the archive cannot be read.
+    """
+    storage = storage_at(archive)
+    ranges = {}
+    for partition in archived_partitions(storage, topic):
+        parquet, footer = open_file(archived_files(storage, topic, partition)[-1], topic, partition)
+        parquet.close()
+        first, end = archived_bounds(storage, topic, partition)
+        first = max([first, *(after for _, after in archived_gaps(storage, topic, partition))])
+        is_same_topic = footer.topic_id in ("", log.topic_id) and partition < len(log.first_offsets)
+        if is_same_topic and first < log.first_offsets[partition] <= end:
+            ranges[partition] = first, end
+    return ranges

@@ -46,6 +46,12 @@ class TopicPlan:
         """Whether it is an event topic whose time must advance without events. Views close no windows."""
         return self.upstream is None and len(self.steps) > len(self.views)
 
+    @property
+    def keyed_views(self) -> list[PlannedView]:
+        """The views that rely on its producers to keep the records of a key in one partition."""
+        steps = [step for step in self.steps if isinstance(step, ViewStep) and step.place in step.view.tables]
+        return [step.view for step in steps if step.view.needs_keys_together(step.place)]
+
     @cached_property
     def forwards(self) -> Mapping[str, tuple[PlannedRekey, ...]]:
         """What copies the final rows of its pipelines, by the names of those that have readers."""

@@ -14,7 +14,7 @@ from fluvial.avro.registry import Registry
 from fluvial.cassandra import cassandra_errors, connected
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.changes import ChangePlan
-from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed, read_logs
+from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed
 from fluvial.correct.rebuild.newest_rows import read_newest_of_several
 from fluvial.correct.rebuild.old_rows import OldRows
 from fluvial.correct.rebuild.progress import RebuildProgress
@@ -28,6 +28,7 @@ from fluvial.correct.replay.run import ReplayRun
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.log.bounds import read_logs
 from fluvial.log.sources import TopicSource
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog

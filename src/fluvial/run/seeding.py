@@ -4,15 +4,15 @@ import asyncio
 import time
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.correct.rebuild.deployed import Deployed
-from fluvial.correct.rebuild.reach import archived_ranges
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
 from fluvial.engine.flush import Flush, FlushReason
-from fluvial.log.sources import ArchiveSource
+from fluvial.log.sources import ArchiveSource, archived_ranges
 from fluvial.lookups.loading import load_started_lookups
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
@@ -57,6 +57,10 @@ class Seeding:
         self._partitions = partition_counts(settings.kafka, {topic, checkpoints, *rekeyed, *self._plan.output_topics})
         self._writers = topic_encoders({topic: self._plan}, rekeyed, catalog, registry)
         self._store = CheckpointStore(settings.kafka, checkpoints, self._partitions[checkpoints])
+        if self._plan.views:
+            from fluvial.stream_apps.operators.views.segments import cache_segment  # loads DuckDB
+
+            self._store.segments.keep = partial(cache_segment, settings.worker)
         self._factory = StageFactory(
             settings.worker,
             {topic: self._plan},

@@ -55,8 +55,8 @@ class ErasedWindows:
 class MarkedViews:
     """The generation of each view at the time of an erasure, and the field that has the id.
 
-    These generations have read the records, and remove them at a mark in the log. If they skipped them after a restart, they would
-    not remove what they have already passed on. Other views and later generations skip them.
+    These generations have read the records, and remove them at a mark in the log. If they skipped them after a restart, they
+    would not remove what they have already passed on. Other views and later generations skip them.
     """
 
     field: str

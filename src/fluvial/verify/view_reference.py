@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count, takewhile
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import pyarrow as pa
@@ -61,6 +61,11 @@ class ViewReference:
         texts = ", ".join(f"{column}::VARCHAR AS {column}" for column in map(quote_name, text_columns))
         columns = f"* REPLACE ({texts})" if texts else "*"
         return self._connection.sql(f"SELECT {columns} FROM {quote_name(view_name)}").to_arrow_table()  # noqa: S608 -- quoted
+
+    def sort_table(self, table: SqlTable, direction: Literal["ASC", "DESC"]) -> None:
+        """Let views read a table in another order. SQL leaves ties open, so rows that change then have no single right value."""
+        rows = f"FROM ({_select_current_rows(table)}) ORDER BY ALL {direction}"
+        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {rows}")
 
     def _execute(self, statement: str) -> None:
         self._connection.execute(statement).fetchall()

@@ -1,7 +1,7 @@
 """Erases ids from the state of a view, at an `ErasureMark`.
 
-The rows of the table flow on as ordinary removals, which correct every derived row. But a store keeps a removed row in its segments
-until they are merged. So a *purge* follows the removals from node to node, and compacts the stores of each one as soon as it has
+The rows of the table flow on as ordinary removals, which correct every derived row. But a store keeps a removed row until its
+segments are merged. So a *purge* follows the removals from node to node, and compacts the stores of each one as soon as it has
 no dirty rows left. Through an exchange, it travels as a stream without bytes.
 """
 

@@ -1,7 +1,7 @@
 """The rows of an id in the tables of views.
 
-Workers delete those of declared views, because only they know all rows that are derived from the id. A deletion from outside could
-also hide a row that they consider written. Tables that no view writes any more are cleaned here.
+Workers delete those of declared views, because only they know all rows that are derived from the id. A deletion from outside
+could also hide a row that they consider written. Tables that no view writes any more are cleaned here.
 """
 
 from collections.abc import Sequence
@@ -48,8 +48,8 @@ class SubjectView:
         primary_key = (*self._layout.partition_key, *self._layout.clustering)
         where = " AND ".join(f"{protect_name(name)} = ?" for name in primary_key)
         statement = self._session.prepare(
-            f"DELETE FROM {protect_name(self._layout.name)} USING TIMESTAMP ? WHERE {where}"
-        )  # noqa: S608 (quoted)
+            f"DELETE FROM {protect_name(self._layout.name)} USING TIMESTAMP ? WHERE {where}"  # noqa: S608 (quoted)
+        )
         values = [
             (last_version(generation_of(row[VERSION])), *(row[name] for name in primary_key))
             for row in self.find_rows()

@@ -180,7 +180,9 @@ class ViewErasure:
             ):
                 records = batch.columns()
                 marks = read_erasure_marks(records, np.flatnonzero(records.value.length < 0))
-                ends |= {batch.partition: offset for offset, other in marks.items() if other == mark}
+                ends[batch.partition] = next(
+                    (at for at, other in marks.items() if other == mark), ends[batch.partition]
+                )
                 is_erased = matcher.in_records(records) & (records.offset < ends[batch.partition])
                 arrivals.append(((topic, batch.partition), records.offset[is_erased]))
         return arrivals

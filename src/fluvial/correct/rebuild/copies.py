@@ -22,11 +22,12 @@ from fluvial.correct.rebuild.copy_surveys import (
     stretches_of,
     survey_source,
 )
-from fluvial.correct.rebuild.deployed import Deployed, Log, read_logs
+from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.reach import Cut, ReachFinder, now_ms
 from fluvial.correct.rebuild.stored_rows import StoredRows
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Topic
+from fluvial.log.bounds import Log, read_logs
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import event_topics_of

@@ -13,7 +13,7 @@ import numpy as np
 
 from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import I64, Mask, RecordColumns, before_offset
-from fluvial.correct.rebuild.deployed import Log
+from fluvial.log.bounds import Log
 from fluvial.log.sources import TopicSource
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, list_ids

@@ -2,26 +2,17 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from fluvial.correct.rebuild import ChangeError
+from fluvial.log.bounds import Log, read_logs
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, StoredCheckpoints, checkpoint_topic, read_topic
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
-from fluvial.transport.groups import GroupProgress
 from fluvial.transport.messages import write_records
-
-
-@dataclass(frozen=True, slots=True)
-class Log:
-    """A topic: its id, and the first and the end offset of each partition."""
-
-    topic_id: str = ""
-    first_offsets: tuple[int, ...] = ()
-    end_offsets: tuple[int, ...] = ()
 
 
 class StoredOperator(NamedTuple):
@@ -109,22 +100,6 @@ def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:
     manifests = {place: manifest for place, manifest in complete.items() if place.generation == checkpointed}
     # Read after the checkpoints, so that none of them covers more than the log has.
     return Deployed(deployment, read_logs(settings, topics), manifests)
-
-
-def read_logs(settings: Settings, topics: Iterable[str]) -> dict[str, Log]:
-    """Return those of the topics that exist. Blocking.
-
-    Raises:
-        TransportError: Kafka does not answer.
-    """
-    positions: dict[str, list[Any]] = {}
-    for position in GroupProgress(settings.kafka).positions(settings.worker.group, topics):
-        positions.setdefault(position.topic, []).append(position)
-    ids = KafkaAdmin.connect(settings.kafka).topic_ids(positions)
-    return {
-        topic: Log(ids.get(topic, ""), tuple(p.begin for p in partitions), tuple(p.end for p in partitions))
-        for topic, partitions in positions.items()
-    }
 
 
 def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:

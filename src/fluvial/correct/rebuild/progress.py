@@ -4,8 +4,9 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from fluvial.correct.rebuild.deployed import Deployed, read_logs
+from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.steps import Step
+from fluvial.log.bounds import read_logs
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings

@@ -13,14 +13,12 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.archive.locations import storage_at
-from fluvial.archive.reader import archived_bounds, archived_files, archived_gaps, archived_partitions, open_file
 from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import I64, before_offset
-from fluvial.correct.rebuild.deployed import Deployed, Log
+from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.engine.hashing import Interner
-from fluvial.log.sources import ArchiveSource, LogSource, TopicSource
+from fluvial.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
@@ -179,25 +177,6 @@ class ReachFinder:
             return certain, certain
         cut = cut_of_history(np.concatenate(keys), np.concatenate(times))
         return certain, Cut(min(cut.deleted_until, limit), min(cut.baselines_from, limit), cut.baselines_until)
-
-
-def archived_ranges(archive: str, topic: str, log: Log) -> dict[int, tuple[int, int]]:
-    """Return the archived offsets without a gap that lead into the log, for the partitions whose log starts later. Blocking.
-
-    Raises:
-        ArchiveError: the archive cannot be read.
-    """
-    storage = storage_at(archive)
-    ranges = {}
-    for partition in archived_partitions(storage, topic):
-        parquet, footer = open_file(archived_files(storage, topic, partition)[-1], topic, partition)
-        parquet.close()
-        first, end = archived_bounds(storage, topic, partition)
-        first = max([first, *(after for _, after in archived_gaps(storage, topic, partition))])
-        is_same_topic = footer.topic_id in ("", log.topic_id) and partition < len(log.first_offsets)
-        if is_same_topic and first < log.first_offsets[partition] <= end:
-            ranges[partition] = first, end
-    return ranges
 
 
 async def earliest_event(

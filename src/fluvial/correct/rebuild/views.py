@@ -8,12 +8,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fluvial.avro.sql_types import SQL_TYPE
+from fluvial.avro.sql_types import SQL_TABLE, SQL_TYPE
 from fluvial.correct.rebuild.changes import Change, PlanOptions, table_effects
 from fluvial.correct.rebuild.compare import describe_changes, has_state, view_changes
 from fluvial.correct.rebuild.copies import PlanSources
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
-from fluvial.declare.views import SQL_TABLE
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.descriptions import SELECT_OF
 from fluvial.plan.views.planned import PlannedView
@@ -21,7 +20,9 @@ from fluvial.provision.alterations import compare_table
 from fluvial.provision.tables import table_spec
 from fluvial.transport.deployment import Rebuild
 
-_ALL_RECORDS = "an archive of these records (--archive), or another name, so that the old table stays. --incomplete accepts the loss"
+_ALL_RECORDS = (
+    "an archive of these records (--archive), or another name, which keeps the old table. --incomplete accepts the loss"
+)
 _KEYS_TOGETHER = (
     "a new table into which you publish the records again, or a table of events without `key`, which workers repartition. "
     "--incomplete accepts the loss"

@@ -37,8 +37,16 @@ from fluvial.verify.audit.ledger import (
     compare_with_oracle,
     read_ledger,
 )
-from fluvial.verify.audit.log import AuditReader, Recomputed, RowSelection, SideTopicOffsets, SourceRecompute
+from fluvial.verify.audit.log import (
+    AuditReader,
+    Recomputed,
+    RowAuditOptions,
+    RowSelection,
+    SideTopicOffsets,
+    SourceRecompute,
+)
 from fluvial.verify.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
+from fluvial.verify.audit.view_results import AuditedView
 from fluvial.verify.oracle.comparison import (
     NODE_LOCAL,
     AuditContext,
@@ -299,17 +307,6 @@ def _identity(pipeline: PlannedPipeline, row: Mapping[str, Any]) -> Identity:
 
 
 @dataclass(frozen=True, slots=True)
-class RowAuditOptions:
-    """Options for comparing rows: which ones, how to read them, how many differences to report, how long to wait."""
-
-    selection: RowSelection = field(default_factory=RowSelection)
-    consistency: str = "LOCAL_QUORUM"
-    replicas: bool = False
-    limit: int = 20
-    wait_seconds: float = 30.0
-
-
-@dataclass(frozen=True, slots=True)
 class Audit:
     """The result of an audit. ``recomputed`` has differences to the recomputed ledger, by pipeline and partition."""
 
@@ -318,17 +315,28 @@ class Audit:
     recomputed: Mapping[tuple[str, int], tuple[str, ...]] = field(default_factory=dict)
     split_topics: tuple[SplitTopic, ...] = ()
     copies: "tuple[AuditedCopy, ...]" = ()
+    views: tuple[AuditedView, ...] = ()
+
+    @property
+    def undecided_views(self) -> list[str]:
+        """The views whose rows could not be verified."""
+        return [view.view for view in self.views if view.doubts]
+
+    def with_ledger_of(self, other: "Audit") -> "Audit":
+        """Return this audit with the lines and split keys of one that has not recomputed any rows."""
+        split_topics = {split.topic: split for split in (*other.split_topics, *self.split_topics)}
+        return replace(self, lines=(*self.lines, *other.lines), split_topics=tuple(split_topics.values()))
 
     @property
     def ok(self) -> bool:
         """Whether no problems were found."""
         ledgers = any(line.problems for line in self.lines) or any(self.recomputed.values())
         differs = any(table.problems for table in self.tables) or any(copy.problems for copy in self.copies)
-        return not ledgers and not self.split_topics and not differs
+        return not ledgers and not self.split_topics and not differs and not any(view.problems for view in self.views)
 
 
 class Auditor:
-    """Audits pipelines of a deployment. Blocking."""
+    """Audits pipelines and views of a deployment. Blocking."""
 
     def __init__(
         self,
@@ -348,9 +356,16 @@ class Auditor:
         self._report = report
         self._partitions = partitions
         by_name = {p.name: p for p in catalog.select(",".join(names) or settings.worker.pipelines)}
-        self._pipelines = [by_name[n] for n in dict.fromkeys(names)] if names else list(by_name.values())
-        self._plans: dict[str, TopicPlan] = plan_topics(by_name.values())
-        self._topics = list(dict.fromkeys(p.source for p in self._pipelines))
+        self._pipelines = (
+            [by_name[n] for n in dict.fromkeys(names) if n in by_name] if names else list(by_name.values())
+        )
+        self._views = catalog.select_views(",".join(names) or settings.worker.pipelines)
+        self._plans: dict[str, TopicPlan] = plan_topics(by_name.values(), views=self._views)
+        # Each topic with one of its readers. A join's audit begins with the joined events, although both sides have a ledger too.
+        self._readers = [(p.source, p.name) for p in self._pipelines]
+        self._readers += [(topic, view.name) for view in self._views for topic in view.topics.values()]
+        self._topics = list(dict.fromkeys(topic for topic, _ in self._readers))
+        self._names = ",".join(dict.fromkeys(name for _, name in self._readers))
         self._progress = GroupProgress(settings.kafka)
         self._log = AuditReader(settings)
 
@@ -364,11 +379,24 @@ class Auditor:
         Raises:
             FluvialError: a server does not answer, or there is no checkpoint yet.
         """
-        return replace(self._audit_pipelines(rows), copies=self._audit_copies())
+        audit = self._audit_with_views(rows) if rows and self._views else self._audit_pipelines(rows)
+        return replace(audit, copies=self._audit_copies())
+
+    def _audit_with_views(self, rows: RowAuditOptions) -> Audit:
+        from fluvial.verify.audit.views import ViewAuditor  # loads DuckDB
+
+        audit = self._audit_part([p.name for p in self._pipelines], rows) if self._pipelines else Audit(())
+        audit = audit.with_ledger_of(self._audit_part([view.name for view in self._views], None))
+        # A row can depend on all partitions, so one of several divided audits compares all rows.
+        auditors = (ViewAuditor(self._settings, self._catalog, view, rows, self._report) for view in self._views)
+        return replace(audit, views=tuple(auditor.audit() for auditor in auditors)) if 0 in self._partitions else audit
+
+    def _audit_part(self, names: Sequence[str], rows: RowAuditOptions | None) -> Audit:
+        return Auditor(self._settings, self._catalog, names, self._report, self._partitions)._audit_pipelines(rows)
 
     def _audit_copies(self) -> "tuple[AuditedCopy, ...]":
         names = {name for pipeline in self._pipelines for name in event_topics_of(pipeline, self._catalog.pipelines)}
-        topics = [topic for topic in self._catalog.external_topics() if topic.name in names]
+        topics = [topic for topic in self._catalog.external_topics() if topic.name in {*names, *self._topics}]
         # A copy has other partitions than its source, so one of several divided audits compares all of it.
         if not topics or 0 not in self._partitions:
             return ()
@@ -411,18 +439,15 @@ class Auditor:
                 f"the rows of {joining[0]} cannot be recomputed, because it joins a lookup",
                 hint=f"omit --recompute; `fluvial replay {joining[0]} --dry-run` compares its rows with the log",
             )
-        recomputed, counted = (
-            Auditor(self._settings, self._catalog, names, self._report, self._partitions)._audit_pipelines(options)
-            for names, options in ((others, rows), (joining, None))
-        )
+        recomputed = self._audit_part(others, rows)
+        counted = self._audit_part(joining, None)
         note = "the rows of {} were not recomputed, because it joins a lookup"
         lines = [replace(line, notes=(*line.notes, note.format(line.pipeline))) for line in counted.lines]
-        split_topics = {split.topic: split for split in (*counted.split_topics, *recomputed.split_topics)}
-        return replace(recomputed, lines=(*recomputed.lines, *lines), split_topics=tuple(split_topics.values()))
+        return recomputed.with_ledger_of(replace(counted, lines=tuple(lines)))
 
     def _split_topics(self, tables: Sequence[AuditedRows]) -> tuple[SplitTopic, ...]:
         """Return the topics with split keys that the checkpoints show, or else the recomputed windows."""
-        worker = self._settings.worker.model_copy(update={"pipelines": ",".join(p.name for p in self._pipelines)})
+        worker = self._settings.worker.model_copy(update={"pipelines": self._names})
         settings = self._settings.model_copy(update={"worker": worker})
         by_topic = {split.topic: split for split in find_split_topics(settings, self._catalog)}
         windows = {table.pipeline: table.split for table in tables if table.split}
@@ -437,12 +462,10 @@ class Auditor:
         return {(p.topic, p.partition): p for p in self._positions(self._topics) if p.partition in self._partitions}
 
     def _ledger(self) -> dict[tuple[str, int, str], LedgerLine]:
-        names = ",".join(p.name for p in self._pipelines)
+        names = self._names
         worker = self._settings.worker.model_copy(update={"pipelines": names})
         lines = read_ledger(self._settings.model_copy(update={"worker": worker}), self._catalog, self._partitions)
-        # A join has a line too, in the topic of its two sides. An audit begins with the joined events.
-        audited = {(p.source, p.name) for p in self._pipelines}
-        ledger = {(n.topic, n.partition, n.pipeline): n for n in lines if (n.topic, n.pipeline) in audited}
+        ledger = {(n.topic, n.partition, n.pipeline): n for n in lines if (n.topic, n.pipeline) in self._readers}
         if not ledger and self._partitions != EVERY_PARTITION:
             raise AuditError(
                 f"group {worker.group} has no checkpoint of {names} in these partitions",
@@ -479,20 +502,20 @@ class Auditor:
     ) -> list[AuditedLine]:
         late, dead = self._side_topics()
         lines = []
-        for p in self._pipelines:
+        for source, name in self._readers:
             for (topic, partition), position in positions.items():
-                if topic != p.source:
+                if topic != source:
                     continue
-                line = ledger.get((topic, partition, p.name))
+                line = ledger.get((topic, partition, name))
                 covered = line.covered if line else position.begin
                 account = LogAccount(position.begin, position.end, covered, present.get((topic, partition, covered), 0))
                 lines.append(
                     check_account(
-                        (topic, partition, p.name),
+                        (topic, partition, name),
                         line,
                         account,
-                        late[topic].count(p.name, partition, covered),
-                        dead[topic].count(p.name, partition, covered, shared=self._deployment.generation(p.name) > 0),
+                        late[topic].count(name, partition, covered),
+                        dead[topic].count(name, partition, covered, shared=self._deployment.generation(name) > 0),
                     )
                 )
         return lines

@@ -18,7 +18,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.transport.admin import kafka_errors
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.dead_letters import named_pipelines
+from fluvial.transport.dead_letters import EXPRESSION_ERROR, named_pipelines
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.transport.groups import GroupPosition
@@ -53,7 +53,7 @@ _DEAD = parse(
         "fields": [
             {"name": "payload", "type": ["null", "bytes"], "default": None}, {"name": "topic", "type": "string"},
             {"name": "partition", "type": "int"}, {"name": "offset", "type": "long"}, {"name": "stage", "type": "string"},
-            {"name": "error_message", "type": "string"},
+            {"name": "error_type", "type": "string"}, {"name": "error_message", "type": "string"},
         ],
     }
 )  # fmt: skip
@@ -151,15 +151,18 @@ class AuditReader:
     def dead_letters(self, plan: TopicPlan, positions: list[GroupPosition], meter: ProgressMeter) -> SideTopicOffsets:
         """Return the workers' dead letters of a topic, by pipeline and source partition. Repeated ones count once.
 
-        Rows that a sink of raw events could not write are excluded, because the worker has counted them as events.
+        Rows that a sink of raw events could not write are excluded, because the worker has counted them as events. So are
+        the rows of views for which an expression fails.
         """
         offsets = SideTopicOffsets(plan.dead_letter_topic, any(p.begin > 0 for p in positions))
         for position in positions:
             for message in self.messages(position.topic, position.partition, position.begin, position.end):
                 meter.add()
                 dead = self._decoded(message.value(), _DEAD)
-                if dead is not None and dead["stage"] not in ("process", "write") and dead["topic"] == plan.topic:
-                    for name in named_pipelines(dead["error_message"]) or [p.name for p in plan.pipelines]:
+                if dead is None or dead["topic"] != plan.topic or dead["error_type"] == EXPRESSION_ERROR:
+                    continue
+                if dead["stage"] not in ("process", "write"):
+                    for name in named_pipelines(dead["error_message"]) or [step.owner for step in plan.steps]:
                         offsets.offsets[name, dead["partition"]].add(dead["offset"])
         return offsets
 
@@ -201,6 +204,17 @@ class RowSelection:
     sample: int | None = None
     seed: int = 0
     span: WindowStarts = field(default_factory=WindowStarts)
+
+
+@dataclass(frozen=True, slots=True)
+class RowAuditOptions:
+    """Options for comparing rows: which ones, how to read them, how many differences to report, how long to wait."""
+
+    selection: RowSelection = field(default_factory=RowSelection)
+    consistency: str = "LOCAL_QUORUM"
+    replicas: bool = False
+    limit: int = 20
+    wait_seconds: float = 30.0
 
 
 @dataclass(frozen=True, slots=True)

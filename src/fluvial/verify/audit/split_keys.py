@@ -5,6 +5,7 @@ not in the partition of their key (`fluvial.stream_apps.placement`). Only if the
 partitions are compared: a topic whose producers all use another partitioner has no split keys.
 """
 
+import asyncio
 import logging
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
@@ -14,6 +15,8 @@ from itertools import islice
 
 import numpy as np
 
+from fluvial.avro.decoder import Decoder
+from fluvial.avro.registry import Registry
 from fluvial.cassandra import CassandraError, connected
 from fluvial.correct.replay.plan import first_complete_time
 from fluvial.correct.replay.ranges import overlapping_windows
@@ -39,6 +42,7 @@ from fluvial.stream_apps.placement import Placement, key_fields
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import read_deployment
 from fluvial.verify.audit.partitioners import explain_placement
+from fluvial.verify.audit.sampled_keys import sample_split_keys
 from fluvial.verify.oracle.comparison import Identity
 from fluvial.verify.oracle.recompute import Values
 from fluvial.verify.oracle.split_windows import WindowPart
@@ -60,7 +64,8 @@ class SplitPipeline:
         examples: the partitions of some values of the record key's field.
         begin_ms: the first event time that a replay must include.
         end_ms: the event time after the last one.
-        is_repairable: False for latest events, which no replay can correct.
+        is_repairable: False for latest events and views, which no replay can correct.
+        is_view: whether it is a view.
     """
 
     pipeline: str
@@ -69,10 +74,13 @@ class SplitPipeline:
     begin_ms: int
     end_ms: int
     is_repairable: bool = True
+    is_view: bool = False
 
     @property
     def command(self) -> str:
         """The command that corrects its rows."""
+        if self.is_view:
+            return f"fluvial apply --rebuild {self.pipeline}"
         begin, end = self.begin_ms // SECOND_MS * SECOND_MS, -(-self.end_ms // SECOND_MS) * SECOND_MS
         return f"fluvial replay {self.pipeline} --across-partitions --from {iso_from_ms(begin)} --to {iso_from_ms(end)}"
 
@@ -133,10 +141,14 @@ class SplitTopic:
     def remedy(self) -> str:
         """What the operator should do."""
         commands = ", ".join(f"`{split.command}`" for split in self.pipelines if split.is_repairable)
-        latest = ", ".join(split.pipeline for split in self.pipelines if not split.is_repairable)
+        latest = ", ".join(split.pipeline for split in self.pipelines if not split.is_repairable and not split.is_view)
         steps = f", wait until the windows have closed, then run {commands}" if commands else ""
         if latest:
             steps += f". To correct {latest}, run `fluvial apply --rebuild …` after retention has deleted the misplaced events"
+        if views := ", ".join(split.pipeline for split in self.pipelines if split.is_view):
+            steps += (
+                f". To correct {views}, publish the records to a new table, or declare a table of events without `key`"
+            )
         return (
             f"let all producers use {self.key_field} as the record key and partitioner=murmur2_random (the default of Java "
             f"clients){steps}. If you cannot change the producers, declare "
@@ -167,7 +179,10 @@ def find_split_topics(settings: Settings, catalog: Catalog) -> list[SplitTopic]:
         stored = read_clocks(partial(read_topic, kafka, checkpoints), own, counts[checkpoints])
         clocks = {state.partition: components for state, components in stored.items()}
         overlaps = {p.name: compare_keys(p, key_field, clocks) for p in plan.pipelines}
-        if pipelines := _uncorrected(settings, plan, overlaps, placements):
+        pipelines = _uncorrected(settings, plan, overlaps, placements) + _split_views(
+            settings, catalog, plan, key_field, placements
+        )
+        if pipelines:
             without_key = sum(placement.without_key for placement in placements.values())
             with_other_key = sum(placement.with_other_key for placement in placements.values())
             with_right_key = misplaced - without_key - with_other_key
@@ -313,6 +328,22 @@ def _uncorrected(
                 )
             )
     return tuple(uncorrected)
+
+
+def _split_views(
+    settings: Settings, catalog: Catalog, plan: TopicPlan, key_field: str, placements: Mapping[int, Placement]
+) -> tuple[SplitPipeline, ...]:
+    if not plan.keyed_views:
+        return ()
+    with Registry(settings.registry) as registry:
+        decoder = Decoder(catalog.schema_of(plan.topic), registry)
+        keys = asyncio.run(sample_split_keys(settings.kafka, plan.topic, key_field, decoder, placements))
+    examples = dict(islice(keys.items(), EXAMINED_KEYS))
+    return tuple(
+        SplitPipeline(view.name, len(keys), examples, 0, 0, is_repairable=False, is_view=True)
+        for view in plan.keyed_views
+        if keys
+    )
 
 
 def _read_replays(settings: Settings, pipelines: Sequence[str]) -> list[ReplayRecord]:

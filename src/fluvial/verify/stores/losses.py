@@ -1,4 +1,4 @@
-"""Compare the marks of pipelines with Kafka and with their tables.
+"""Compare the marks of pipelines and views with Kafka and with their tables.
 
 A mark that shows a loss is not replaced. So the loss is found again by every service and command, until the pipeline has a
 higher generation, or what was lost is back.
@@ -18,6 +18,7 @@ from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.transport.admin import KafkaAdmin
@@ -129,7 +130,7 @@ class StoreCheck:
         self._session = session
         self._registry = registry
         self._keyspace = settings.cassandra.keyspace
-        self._pipelines = catalog.select(settings.worker.pipelines)
+        self._pipelines = catalog.select_results(settings.worker.pipelines)
         self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         self._clients = ExitStack()
         self._decoders: dict[str, Decoder] = {}
@@ -206,13 +207,15 @@ class StoreCheck:
         stored = {name: read_marks(self._session, self._keyspace, name) for name in names}
         return {name: m for name, m in stored.items() if m and m.generation >= self._deployment.generation(name)}
 
-    def _sources(self, pipeline: PlannedPipeline) -> list[str]:
+    def _sources(self, pipeline: PlannedPipeline | PlannedView) -> list[str]:
         """Return the topics through which events reach a pipeline, the event topics first."""
-        steps = lineage(pipeline, self._pipelines)
+        if isinstance(pipeline, PlannedView):
+            return list(dict.fromkeys(pipeline.route))
+        steps = lineage(pipeline, self._catalog.pipelines)
         copies = [topic for step in steps for topic in step.copy_topics or (step.source,)]
-        return list(dict.fromkeys([*event_topics_of(pipeline, self._pipelines), *copies]))
+        return list(dict.fromkeys([*event_topics_of(pipeline, self._catalog.pipelines), *copies]))
 
-    def _inputs(self, pipeline: PlannedPipeline) -> list[str]:
+    def _inputs(self, pipeline: PlannedPipeline | PlannedView) -> list[str]:
         return [*self._sources(pipeline), self._checkpoint_topic]
 
     def _source_losses(self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark]) -> list[Loss]:
@@ -246,7 +249,7 @@ class StoreCheck:
         return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
 
     def _check_results(
-        self, pipeline: PlannedPipeline, marks: Marks, current: TopicMark
+        self, pipeline: PlannedPipeline | PlannedView, marks: Marks, current: TopicMark
     ) -> tuple[WrittenMark | None, list[Loss]]:
         """Return the next mark of a pipeline's written rows, and the losses of its result topic and table."""
         topic, losses = pipeline.result_topic, []
@@ -255,18 +258,20 @@ class StoreCheck:
             losses.append(
                 Loss(pipeline.name, "topic recreated", reason, marks.generation, stops_services=False, topic=topic)
             )
-        if not has_table(self._session, self._keyspace, pipeline.table.name):
+        if not has_table(self._session, self._keyspace, pipeline.name):
             return marks.written, losses
         written = self._check_table(pipeline, marks, current)
         if written is not None and written.is_lost:
             reason = (
-                f"table {self._keyspace}.{pipeline.table.name} lacks rows that were written to it: "
+                f"table {self._keyspace}.{pipeline.name} lacks rows that were written to it: "
                 "it was emptied, created again or restored from a backup"
             )
             losses.append(Loss(pipeline.name, "table lost", reason, marks.generation, stops_services=False))
         return written, losses
 
-    def _check_table(self, pipeline: PlannedPipeline, marks: Marks, current: TopicMark) -> WrittenMark | None:
+    def _check_table(
+        self, pipeline: PlannedPipeline | PlannedView, marks: Marks, current: TopicMark
+    ) -> WrittenMark | None:
         """Return the first mark whose rows are missing, or else the newest one."""
         topic, partitions = pipeline.result_topic, len(current.ends)
         earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]

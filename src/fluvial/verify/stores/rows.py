@@ -10,10 +10,13 @@ from cassandra.metadata import protect_name
 
 from fluvial.avro.decoder import Decoder
 from fluvial.cassandra import prepare_cached
-from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns
+from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns, take
+from fluvial.columnar.view_layout import EXACT
 from fluvial.declare.durations import DAY_MS, HOUR_MS
+from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
@@ -35,13 +38,13 @@ class _Row:
 
 @dataclass(frozen=True, slots=True)
 class RowSampler:
-    """Compares a pipeline's table with its result topic. Rows before ``generation`` are ignored: rebuilds delete some."""
+    """Compares a table with its result topic. Rows before ``generation`` are ignored: rebuilds delete some."""
 
     settings: Settings
     session: Any
     reader: RecordReader
     decoder: Decoder
-    pipeline: PlannedPipeline
+    pipeline: PlannedPipeline | PlannedView
     generation: int
 
     def missing_share(self, partition: int, first: int, committed: int) -> float | None:
@@ -65,7 +68,10 @@ class RowSampler:
         records = without_erased(records, erased_offsets)
         events = self.decoder.decode(records)
         is_present = events.ok & ~erased_rows(events, erased_windows.get(topic, ()))
-        deleted = self._deleted_keys(self._read(partition, begin, end + SEARCHED_RECORDS))
+        later = self._read(partition, begin, end + SEARCHED_RECORDS)
+        if isinstance(self.pipeline, PlannedView) and len(later) >= SEARCHED_RECORDS:
+            return None  # a view can delete a row at any later time
+        deleted = self._deleted_keys(later)
         rows = self._expected_rows(records, EventColumns(events.columns, is_present, ()))
         return self._look_up([row for row in rows if row.primary_key not in deleted])
 
@@ -76,6 +82,8 @@ class RowSampler:
 
     def _expected_rows(self, records: RecordColumns, events: EventColumns) -> list[_Row]:
         is_expected = events.ok & ~is_deletion(records) & (events.longs("generation").values >= self.generation)
+        if isinstance(self.pipeline, PlannedView):
+            return self._rows(events, np.flatnonzero(is_expected))
         if days := self.pipeline.table.retention_days:
             is_expected &= events.longs("window_end").values + days * DAY_MS > time.time() * 1000 + HOUR_MS
         # A later row of an open window would hide the loss of its early ones.
@@ -88,6 +96,8 @@ class RowSampler:
         return {row.primary_key for row in self._rows(events, np.flatnonzero(events.ok & is_deletion(records)))}
 
     def _rows(self, events: EventColumns, places: I64) -> list[_Row]:
+        if isinstance(self.pipeline, PlannedView):
+            return self._rows_of_view(self.pipeline, events, places)
         starts, generations, offsets = (
             events.longs(name).values[places].tolist() for name in ("window_start", "generation", "source_offset")
         )
@@ -101,19 +111,39 @@ class RowSampler:
         keys = zip(*(values[name] for name in self._key_columns), strict=True)
         return [_Row(key, version) for key, version in zip(keys, zip(generations, offsets, strict=True), strict=True)]
 
+    def _rows_of_view(self, view: PlannedView, events: EventColumns, places: I64) -> list[_Row]:
+        from fluvial.columnar.view_rows import fields_to_cells  # loads DuckDB, which pipelines do without
+
+        fields = [view.layout.fields[name] for name in self._key_columns]
+        keys = fields_to_cells(
+            view.layout, {field: take(events.columns[field], places) for field in fields}
+        ).to_pylist()
+        versions = zip(
+            *(events.longs(name).values[places].tolist() for name in ("generation", "source_offset")), strict=True
+        )
+        return [
+            _Row(tuple(key[name] for name in self._key_columns), version)
+            for key, version in zip(keys, versions, strict=True)
+        ]
+
     @property
     def _key_columns(self) -> tuple[str, ...]:
+        if isinstance(self.pipeline, PlannedView):
+            return (*self.pipeline.layout.partition_key, *self.pipeline.layout.clustering)
         return (*self.pipeline.table.partition_columns, *self.pipeline.table.clustering_columns())
 
     def _look_up(self, rows: Sequence[_Row]) -> float | None:
         """Return the share of the rows that are missing or outdated; None if there are none."""
-        table = f"{protect_name(self.settings.cassandra.keyspace)}.{protect_name(self.pipeline.table.name)}"
+        table = f"{protect_name(self.settings.cassandra.keyspace)}.{protect_name(self.pipeline.name)}"
         where = " AND ".join(f"{protect_name(name)} = ?" for name in self._key_columns)
-        statement = prepare_cached(self.session, f"SELECT generation, source_offset FROM {table} WHERE {where}")  # noqa: S608
+        is_view = isinstance(self.pipeline, PlannedView)
+        version = f"WRITETIME({EXACT})" if is_view else "generation, source_offset"
+        statement = prepare_cached(self.session, f"SELECT {version} FROM {table} WHERE {where}")  # noqa: S608
         answers = [self.session.execute_async(statement, row.primary_key) for row in rows]
         stored = [answer.result().one() for answer in answers]
+        if is_view:
+            stored = [one and (generation_of(one[0] or 0), offset_of(one[0] or 0)) for one in stored]
         missing = sum(
-            one is None or (one.generation or 0, one.source_offset or 0) < row.version
-            for row, one in zip(rows, stored, strict=True)
+            one is None or (one[0] or 0, one[1] or 0) < row.version for row, one in zip(rows, stored, strict=True)
         )
         return missing / len(rows) if rows else None

@@ -15,11 +15,12 @@ from fluvial.correct.rebuild.compare import (
     removed_pipelines,
     rule_notes,
 )
-from fluvial.correct.rebuild.deployed import Deployed, Log
+from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.services import deployed_settings, left_out
 from fluvial.correct.rebuild.steps import plan_steps, with_dependents
 from fluvial.engine.snapshots import arrays_of
 from fluvial.errors import CheckpointError, TransportError
+from fluvial.log.bounds import Log
 from fluvial.plan.descriptions import declaration_digest
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings

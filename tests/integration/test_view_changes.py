@@ -1,0 +1,279 @@
+"""`fluvial plan`, `apply`, `erase` and `audit` with views."""
+
+import json
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from confluent_kafka import TopicPartition
+from confluent_kafka.admin import NewPartitions
+
+from fluvial.correct.rebuild.deployed import delete_checkpoints, read_deployed
+from fluvial.diagnostics import failpoints
+from fluvial.log.bounds import read_logs
+from fluvial.transport.admin import admin_client
+from support.commands import Commands, environment
+from support.view_deployments import ViewDeployment, deployed_views
+from support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+NOON = datetime(2024, 3, 30, 12, tzinfo=UTC)
+TABLES = """
+CREATE TABLE sales (buyer VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, item VARCHAR, pieces INTEGER)
+WITH (key = 'buyer', time = 'event_time', identity = 'buyer, event_time');
+"""
+BUYERS = "CREATE TABLE buyers (buyer VARCHAR PRIMARY KEY, city VARCHAR);"
+ITEMS = "SELECT item, sum(pieces) AS total FROM sales GROUP BY ALL"
+DAYS = "SELECT buyer AS who, event_time::DATE AS day, count(*) AS sales FROM sales GROUP BY ALL"
+SALES = [("adelheid", "tea", 1), ("adelheid", "rum", 2), ("b", "tea", 4), ("d", None, 8)]
+
+
+def sql_of(tables: str = TABLES, **selects: str) -> str:
+    return tables + "".join(f"CREATE MATERIALIZED VIEW {name} AS {select};\n" for name, select in selects.items())
+
+
+@dataclass
+class Shop:
+    views: ViewDeployment
+    seconds: int = 0
+
+    def declare(self, tables: str = TABLES, **selects: str) -> None:
+        (self.views.commands.folder / "views.sql").write_text(sql_of(tables, **selects))
+
+    def sell(self, sales: list[tuple]) -> None:
+        rows = []
+        for buyer, item, pieces in sales:
+            self.seconds += 1
+            rows.append(
+                {"buyer": buyer, "event_time": NOON + timedelta(seconds=self.seconds), "item": item, "pieces": pieces}
+            )
+        self.views.publish("sales", rows)
+
+    def run(self, *arguments: str, code: int = 0, **variables: str) -> str:
+        output = Commands(environment(self.views.settings, **variables), self.views.commands.folder).run(
+            *arguments, code=code
+        )
+        return output.out + (output.err if code else "")
+
+    def plan(self, *options: str) -> dict[str, dict]:
+        return {
+            change["name"]: change for change in json.loads(self.run("plan", "--format", "json", *options))["changes"]
+        }
+
+    def rows(self, view: str, *columns: str) -> list[tuple]:
+        table = self.views.read(view)
+        return sorted((tuple(row.values()) for row in table.select(columns or table.schema.names).to_pylist()), key=str)
+
+    def topic(self, name: str) -> str:
+        return self.views.settings.kafka.topic(name)
+
+    def expire(self, name: str) -> None:
+        """Do what retention does to all records of a topic."""
+        topic = self.topic(name)
+        ends = read_logs(self.views.settings, [topic])[topic].end_offsets
+        admin = admin_client(self.views.settings.kafka)
+        for future in admin.delete_records([TopicPartition(topic, *at) for at in enumerate(ends)]).values():
+            future.result(30)
+
+
+@pytest.fixture
+def shop(request, cluster_settings, tmp_path) -> Iterator[Shop]:
+    with deployed_views(cluster_settings, tmp_path, getattr(request, "param", sql_of(items=ITEMS))) as views:
+        shop = Shop(views)
+        shop.sell(SALES)
+        views.catch_up()
+        yield shop
+
+
+def test_a_changed_view_is_rebuilt_erased_and_audited(shop):
+    shop.declare(items=ITEMS.replace("sum(pieces)", "\n SUM( pieces ) /* all */"))
+    assert shop.plan() == {}
+    shop.declare(
+        items="SELECT item, sum(pieces) AS total, list(buyer ORDER BY buyer) AS names FROM sales WHERE item > '' GROUP BY ALL"
+    )
+    assert "column names is new: VARCHAR[]" in shop.run("apply")
+    assert shop.rows("items") == [("rum", 2, ["adelheid"]), ("tea", 5, ["adelheid", "b"])]
+
+    shop.run("erase", "--key", "buyer=adelheid", "--yes")
+    assert shop.rows("items") == [("tea", 4, ["b"])]
+    assert "1 rows of views are equal" in shop.run("audit", "--recompute")
+    assert "fluvial apply --rebuild items" in shop.run("replay", "items", "--from", "2024-01-01", code=1)
+
+
+@pytest.mark.extended
+def test_views_are_added_changed_upstream_and_removed_while_services_run(shop):
+    best = "SELECT item FROM items ORDER BY total DESC LIMIT 1"
+    with shop.views.commands.started("run"):
+        shop.sell([("b", "rum", 16)])
+        until(lambda: ("rum", 18) in shop.rows("items"), 120)
+        shop.declare(items=ITEMS, best=best)
+        assert "add best" in shop.run("apply")
+        assert shop.rows("best") == [("rum",)]
+
+        shop.declare(items="SELECT item, buyer, -sum(pieces) AS total FROM sales GROUP BY ALL", best=best)
+        plan = shop.plan()
+        assert "the SELECT of items has changed" in plan["best"]["reasons"]
+        assert "primary key changes" in plan["items"]["effects"][0]
+        shop.run("apply", "--yes")
+        assert shop.rows("best") == [("tea",)]
+        assert len(shop.rows("items")) == 5
+
+        shop.run("erase", "--key", "buyer=adelheid", "--yes")
+        assert shop.rows("items", "buyer") == [("b",), ("b",), ("d",)]
+        shop.run("audit", "--recompute")
+    shop.declare(days=DAYS)
+    assert {name: change["action"] for name, change in shop.plan().items()} == {
+        "days": "add",
+        "items": "remove",
+        "best": "remove",
+    }
+
+
+@pytest.mark.extended
+def test_complete_rows_are_only_replaced_from_an_archive_or_on_request(shop):
+    shop.run("archive", "sales", "--to", "archive")
+    shop.expire("sales")
+    shop.sell([("b", "tea", 16)])
+    shop.views.catch_up()
+    complete = shop.rows("items")
+    assert "undecided, because Kafka has deleted" in shop.run("audit", "--recompute", code=2)
+    shop.run("audit", "--recompute", FLUVIAL_WORKER__ARCHIVE="archive")
+    assert "cannot raise the generation" in shop.run("run", "--until-caught-up", code=1, FLUVIAL_WORKER__GENERATION="1")
+
+    shop.declare(items=ITEMS + " HAVING total > 2", days=DAYS)
+    plan = shop.plan()
+    assert "that Kafka has deleted" in plan["items"]["losses"][0]
+    assert plan["days"]["effects"][-1].startswith("lack up to")
+    assert "nothing was changed" in shop.run("apply", "--yes", code=1)
+    shop.run("apply", "--archive", "archive", code=1, **{failpoints.VARIABLE: "apply.after-seed=raise"})
+    assert shop.rows("items") == complete
+    shop.run("apply", "--archive", "archive")
+    assert shop.rows("items") == [("tea", 21), (None, 8)]
+    assert shop.rows("days", "who", "sales") == [("adelheid", 2), ("b", 2), ("d", 1)]
+
+    shop.run("apply", "--incomplete", "--yes", FLUVIAL_WORKER__GENERATION="1")
+    assert shop.rows("items") == [("tea", 16)]
+    assert shop.rows("days", "who", "sales") == [("b", 1)]
+    assert "without the first" in shop.run("audit", "--recompute", FLUVIAL_WORKER__GENERATION="1")
+
+
+@pytest.mark.extended
+def test_columns_of_a_table_change_unless_its_records_become_unreadable(shop):
+    shop.declare(TABLES.replace("pieces INTEGER", "pieces INTEGER, till VARCHAR NOT NULL"), items=ITEMS)
+    assert "new ones must allow null" in shop.run("apply", "--yes", code=1)
+    shop.declare(TABLES.replace("pieces INTEGER", "till VARCHAR, pieces INTEGER"), items=ITEMS)
+    assert {name: change["reasons"] for name, change in shop.plan().items()} == {
+        "sales": ["column till is new: VARCHAR"]
+    }
+    shop.run("apply")
+    shop.sell([("b", "tea", 16)])
+    shop.views.catch_up()
+    assert shop.views.differences() == {}
+
+    shop.declare(TABLES.replace("pieces INTEGER", "till VARCHAR, pieces BIGINT"), items=ITEMS)
+    assert "input sales.pieces changes from INTEGER to BIGINT" in shop.run("apply")
+    assert shop.views.differences() == {}
+    assert shop.plan() == {}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])
+def test_a_lost_table_and_added_partitions_are_noticed(shop):
+    shop.views.session.execute("TRUNCATE days")
+    assert "lacks rows that were written" in shop.plan()["days"]["reasons"][0]
+    admin = admin_client(shop.views.settings.kafka)
+    admin.create_partitions([NewPartitions(shop.topic("sales"), 5)])[shop.topic("sales")].result(30)
+    plan = until(lambda: "items" in (changes := shop.plan()) and changes, 60)
+    assert not plan["items"]["needs"]
+    assert "without `key`" in plan["days"]["needs"][0]
+
+    shop.sell(SALES)
+    shop.run("apply", "--incomplete", "--yes")
+    assert shop.views.differences().keys() == {"days"}
+    assert "events in several partitions, so rows of days" in shop.run("audit", code=1)
+    shop.declare(TABLES.replace("key = 'buyer', ", ""), items=ITEMS, days=DAYS)
+    shop.run("apply", "--yes")
+    assert shop.views.differences() == {}
+
+
+CITIES = "SELECT city, sum(pieces) AS total FROM buyers LEFT JOIN sales USING (buyer) GROUP BY ALL"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("shop", [sql_of(TABLES + BUYERS, days=DAYS, cities=CITIES)], indirect=True, ids=["join"])
+def test_erased_rows_never_come_back(shop):
+    shop.views.publish("buyers", [{"buyer": "adelheid", "city": "Ulm"}, {"buyer": "b", "city": "Rom"}])
+    shop.views.catch_up()
+    shop.run("archive", "--results", "days", "--to", "archive")
+    erase = ("erase", "--key", "buyer=adelheid", "--archive", "archive")
+    output = shop.run(*erase, "--yes")
+    assert "archived records" in output
+    assert "fluvial.cities.shuffle" in output
+    shop.run("archive", "--results", "days", "--to", "archive")
+    assert "STORED" not in shop.run(*erase, "--dry-run")
+
+    delete_checkpoints(shop.views.settings, list(shop.views.catalog.plans()))
+    shop.views.catch_up()
+    assert shop.rows("cities") == [("Rom", 4)]
+    assert shop.rows("days", "who") == [("b",), ("d",)]
+    shop.expire("fluvial.days")
+    shop.run("apply", "--rebuild", "days")
+    assert "STORED" not in shop.run(*erase, "--dry-run")
+    shop.run("audit", "--recompute")
+
+    shop.expire("sales")
+    shop.expire("buyers")
+    shop.run("erase", "--key", "buyer=b", "--yes")
+    assert shop.rows("cities") == []
+    assert shop.rows("days", "who") == [("d",)]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("shop", [sql_of(items=ITEMS, everything="FROM sales")], indirect=True, ids=["two views"])
+def test_a_removed_view_leaves_no_checkpoints_and_its_table_can_be_erased(shop):
+    shop.declare(days=DAYS)
+    shop.run("apply")
+    assert {place.topic for place in read_deployed(shop.views.settings, []).manifests} == {shop.topic("sales")}
+    shop.run("erase", "--key", "buyer=adelheid", "--yes")
+    assert shop.rows("everything", "buyer") == [("b",), ("d",)]
+    shop.run("apply", "--drop-removed", "--yes")
+    assert shop.plan("--drop-removed") == {}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "shop", [sql_of(items=ITEMS, failing="SELECT item::INT FROM sales")], indirect=True, ids=["cast"]
+)
+def test_an_audit_finds_planted_errors_and_says_when_it_cannot_decide(shop):
+    assert "its SELECT fails" in shop.run("audit", "--recompute", code=2)
+    session = shop.views.session
+    row = session.execute("SELECT fluvial_partition, fluvial_id FROM items WHERE item = 'tea'").one()
+    for item in ("tea", "gin"):
+        session.execute(
+            "UPDATE items SET total = 7 WHERE item = %s AND fluvial_partition = %s AND fluvial_id = %s", (item, *row)
+        )
+    session.execute("DELETE FROM items WHERE item = 'rum'")
+    output = shop.run("audit", "items", "--recompute", code=1)
+    assert "item=tea  total is 7, should be 5" in output
+    assert "missing: item=rum total=2" in output
+    assert "not expected: item=gin total=7" in output
+
+    shop.sell([("b", "tea", 16)])
+    assert "workers have not caught up" in shop.run("audit", "items", "--recompute", "--format", "json", code=2)
+
+
+@pytest.mark.extended
+def test_the_audit_of_a_pipeline_ignores_the_marks_of_views(cluster_settings, tmp_path):
+    (tmp_path / "hours.py").write_text(
+        "from datetime import timedelta\nfrom fluvial import *\n"
+        'HOURS = Pipeline(source="sales", key="buyer", window=Tumbling(timedelta(hours=1)), '
+        'aggregates={"n": Count()}, table="hours")\n'
+        "DECLARATION = Declaration((HOURS,))"
+    )
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS), str(tmp_path / "hours.py")) as views:
+        shop = Shop(views)
+        shop.sell(SALES)
+        shop.run("erase", "--key", "buyer=adelheid", "--yes")
+        assert "all equal; 2 rows of views are equal" in shop.run("audit", "--recompute")
