@@ -65,7 +65,11 @@ class StoredTable:
     def remove(self, rows: pa.Table) -> pa.Table:
         """Remove rows of the store as if their records had never come, and return the changes."""
         changes = self.store.write(with_sign(rows, REMOVED)).drop_columns([SCOPE, POSITION])
-        return self._without_deleted(changes) if self.declared.primary_key else changes
+        return (
+            self._without_deleted(changes)
+            if self.declared.primary_key
+            else changes.select([*self.schema.names, ID, SIGN])
+        )
 
     def _drop_repetitions(self, events: pa.Table) -> pa.Table:
         table = self.declared

@@ -18,7 +18,7 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.transport.admin import kafka_errors
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.dead_letters import EXPRESSION_ERROR, named_pipelines
+from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, named_pipelines
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.transport.groups import GroupPosition
@@ -152,14 +152,18 @@ class AuditReader:
         """Return the workers' dead letters of a topic, by pipeline and source partition. Repeated ones count once.
 
         Rows that a sink of raw events could not write are excluded, because the worker has counted them as events. So are
-        the rows of views for which an expression fails.
+        the rows that views leave out.
         """
         offsets = SideTopicOffsets(plan.dead_letter_topic, any(p.begin > 0 for p in positions))
         for position in positions:
             for message in self.messages(position.topic, position.partition, position.begin, position.end):
                 meter.add()
                 dead = self._decoded(message.value(), _DEAD)
-                if dead is None or dead["topic"] != plan.topic or dead["error_type"] == EXPRESSION_ERROR:
+                if (
+                    dead is None
+                    or dead["topic"] != plan.topic
+                    or dead["error_type"] in (EXPRESSION_ERROR, ROW_TOO_LARGE)
+                ):
                     continue
                 if dead["stage"] not in ("process", "write"):
                     for name in named_pipelines(dead["error_message"]) or [step.owner for step in plan.steps]:
