@@ -211,11 +211,11 @@ class PartitionStage:
                 self.branches = [other for other in self.branches if other is not branch]
         return output
 
-    def flush(self, request: Flush, kind: type[Step] = Step) -> StageOutput:
-        """Return the dirty rows that are due, of the steps of one class. They count as published from now on."""
+    def flush(self, request: Flush, kind: type[Step] | None = None) -> StageOutput:
+        """Return the dirty rows that are due, of all steps or those of one class. They count as published from now on."""
         output = StageOutput()
         for branch in self._publishing_branches():
-            if not isinstance(branch.step, kind):
+            if kind is not None and not isinstance(branch.step, kind):
                 continue
             # The next records would replace the early rows of a branch that is catching up.
             is_behind = branch.next_offset < self.live_offset and request.reason is not FlushReason.END_OF_RUN

@@ -437,13 +437,13 @@ class Worker:
 
     async def publish_open_rows(self) -> None:
         """Publish an early row of every open window, at the end of a bounded run."""
-        await self._flush_all(Step)
+        await self._flush_all()
 
     async def mark_dirty_views(self) -> bool:
         """Write a mark into each partition that has dirty rows of a view; return whether there was any."""
         return await self._flush_all(ViewStep)
 
-    async def _flush_all(self, kind: type[Step]) -> bool:
+    async def _flush_all(self, kind: type[Step] | None = None) -> bool:
         has_marks = False
         for state in list(self._states.values()):
             async with state.lock:

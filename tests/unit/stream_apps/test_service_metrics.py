@@ -38,7 +38,7 @@ class Stage:
     """A stage whose ledger is set by a test."""
 
     def __init__(self, partition: int = 0) -> None:
-        self.plan = SimpleNamespace(topic="t", alerts={"p": [SimpleNamespace(name="hot")]})
+        self.plan = SimpleNamespace(topic="t", views=(), alerts={"p": [SimpleNamespace(name="hot")]})
         self.partition = partition
         self.newest_ms: int | None = None
         self.skipped = 0
