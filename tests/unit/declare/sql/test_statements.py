@@ -30,7 +30,7 @@ def test_changing_table_has_its_names_as_they_are_declared():
     ).tables
     assert table.name == "Prices"
     assert table.columns[1:3] == (SqlColumn("order", "BIGINT", False), SqlColumn("key", "DECIMAL(9,2)", False))
-    assert (table.primary_key, table.key, table.version, table.deleted) == (("Day", "order"), "order", ("key",), "gone")
+    assert (table.primary_key, table.key, table.version, table.deleted) == (("Day", "order"), None, ("key",), "gone")
 
 
 @pytest.mark.parametrize(
