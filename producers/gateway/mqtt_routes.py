@@ -19,6 +19,7 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.errors import SettingsError
 from fluvial.producers.convert.mapping import PayloadMapping, metric_names
+from fluvial.producers.convert.written_values import parse_float
 from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.gateway.device_times import replace_implausible_times, time_of_receipt
 from fluvial.producers.gateway.senml import parse_senml
@@ -159,7 +160,7 @@ def parse_events(
     ``sequence`` from ``numbers``.
     """
     try:
-        value = json.loads(payload)
+        value = json.loads(payload, parse_float=parse_float)
     except (ValueError, RecursionError):
         return [UnparsedEvent("not JSON")]
     if isinstance(value, int | float) and not isinstance(value, bool):

@@ -5,7 +5,14 @@ from typing import Any
 from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join
 from fluvial.errors import SchemaError
 from fluvial.plan.planned import PlannedJoin
-from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, optional_field, origin_fields
+from fluvial.plan.row_schemas import (
+    RecordSchema,
+    field_kind,
+    field_type,
+    optional_field,
+    origin_fields,
+    readable_fields,
+)
 
 
 def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[str, Any]:
@@ -46,5 +53,5 @@ def copies_schema(join: PlannedJoin, joined: RecordSchema, pipeline: str) -> dic
 
 def copyable_fields(schema: RecordSchema) -> list[str]:
     """Return the fields that pipelines can read: no maps and no nested records."""
-    names = [field["name"] for field in schema["fields"]]
+    names = readable_fields(schema)
     return [name for name in names if field_kind(field_type(schema, name, schema["name"])) != "other"]

@@ -50,8 +50,7 @@ def result_schema(pipeline: PlannedPipeline, event_schema: RecordSchema) -> dict
 
 
 def _aggregate_fields(pipeline: PlannedPipeline, events: RecordSchema) -> list[dict[str, Any]]:
-    names = [field["name"] for field in events["fields"] if _is_readable(field)]
-    types = {name: _input_type(field_type(events, name, pipeline.name)) for name in names}
+    types = {name: _input_type(field_type(events, name, pipeline.name)) for name in readable_fields(events)}
     fields = []
     for name, aggregate in pipeline.named_aggregates.items():
         try:
@@ -159,11 +158,16 @@ def optional_field(name: str, avro_type: Any) -> dict[str, Any]:
     return {"name": name, "type": ["null", _plain_type(avro_type)], "default": None}
 
 
+def readable_fields(schema: RecordSchema) -> list[str]:
+    """Return the names for which `field_type` raises no error."""
+    return [field["name"] for field in schema["fields"] if _is_readable(field)]
+
+
 def field_type(schema: RecordSchema, name: str, where: str) -> Any:
     """Return the Avro type of a field. A named type that an earlier field has defined is written out.
 
     Raises:
-        SchemaError: there is no such field. ``where`` says who needs it.
+        SchemaError: there is no such field, or only views can read it. ``where`` says who needs it.
     """
     avro_type = without_null(_copy_field(schema, name, where)["type"])
     if isinstance(avro_type, str) and avro_type not in _KINDS:

@@ -10,8 +10,16 @@ from fluvial.declare.lookups import Lookup
 from fluvial.errors import SchemaError
 from fluvial.plan.checks import KEYS, NUMBERS, SCALARS, check_kind, check_time
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
+from fluvial.plan.passes.check_series import find_inputs
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.row_schemas import RecordSchema, check_aggregates, field_kind, field_type, selected_schema
+from fluvial.plan.row_schemas import (
+    RecordSchema,
+    check_aggregates,
+    field_kind,
+    field_type,
+    readable_fields,
+    selected_schema,
+)
 
 
 def bind_fields(graph: GraphDraft, draft: PipelineDraft) -> None:
@@ -68,3 +76,7 @@ def _check_fields(pipeline: PlannedPipeline, event_schema: RecordSchema) -> None
     for name in pipeline.identity:
         check_kind(schema, name, SCALARS, where, "identity fields are single values")
     check_aggregates(pipeline, event_schema)
+    if len(readable_fields(schema)) < len(schema["fields"]):  # a function would get the bytes of the others as text
+        for function in (pipeline.where, *(field.function for field in pipeline.computed), *pipeline.filters.values()):
+            for name in find_inputs(function, schema):
+                field_type(schema, name, where)

@@ -65,7 +65,7 @@ def _describe_divisions(
                     f"{what} is the increase of a value that depends on {field}, so a change of {field} counts as "
                     f"consumption. To correct that, {_describe_remedy(aggregate, field)}"
                 )
-        selecting = {*pipeline.key, *_find_inputs(pipeline.where, schema), *_find_inputs(aggregate.where, schema)}
+        selecting = {*pipeline.key, *find_inputs(pipeline.where, schema), *find_inputs(aggregate.where, schema)}
         for field in sorted(_find_origins(pipeline, schema, selecting, series_fields) - harmless):
             problem = f"{what} gets its readings by {field}"
             effect = f"Where that changes within one series, {type(aggregate).__name__} {_describe_effect(aggregate)}"
@@ -109,11 +109,11 @@ def _find_origins(
     """Return fields with the inputs of the computed ones in their place, and without the ``series_fields``."""
     for computed in reversed(pipeline.computed):
         if computed.name in names and computed.name not in series_fields:
-            names = (names - {computed.name}) | _find_inputs(computed.function, schema)
+            names = (names - {computed.name}) | find_inputs(computed.function, schema)
     return names.difference(series_fields)
 
 
-def _find_inputs(function: EventFunction | None, schema: RecordSchema) -> set[str]:
+def find_inputs(function: EventFunction | None, schema: RecordSchema) -> set[str]:
     """Return the fields that a function reads. It gets whole columns, so it reads them even if there are no events."""
     if function is None:
         return set()
@@ -136,8 +136,8 @@ class _NoEvents:
         return 0
 
     def __getitem__(self, name: str) -> NDArray[Any]:
+        self.read_fields.update(field["name"] for field in self._schema["fields"] if field["name"] == name)
         kind = field_kind(field_type(self._schema, name, self._schema["name"]))
-        self.read_fields.add(name)
         return np.zeros(0, _DTYPES.get(kind, np.int64))
 
     def get(self, name: str, default: Any) -> NDArray[Any]:

@@ -13,7 +13,7 @@ from fluvial.declare.topics import Topic
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.previews import preview_interval
-from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, selected_schema
+from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, readable_fields, selected_schema
 
 
 def repartition(graph: GraphDraft, draft: PipelineDraft) -> None:
@@ -55,7 +55,7 @@ def _copied_fields(pipeline: PlannedPipeline, event_schema: RecordSchema) -> tup
     names = [*pipeline.fields, *(lookup.event_field for lookup in pipeline.join)]
     if pipeline.where is not None or pipeline.computed or pipeline.filters:  # a function may read any single value
         events = selected_schema(pipeline, event_schema)
-        kinds = {f["name"]: field_kind(field_type(events, f["name"], pipeline.name)) for f in events["fields"]}
+        kinds = {name: field_kind(field_type(events, name, pipeline.name)) for name in readable_fields(events)}
         names += [name for name, kind in kinds.items() if kind not in ("list", "other")]
     added = {*pipeline.fields_after_join, *pipeline.filters}
     return tuple(name for name in dict.fromkeys(names) if name not in added)
