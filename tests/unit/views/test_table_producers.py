@@ -35,7 +35,7 @@ from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.bodies import _lines
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.run.importing import import_plan
-from support.sql_tables import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, rows_of, table_of, write
+from support.table_rows import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, rows_of, table_of, write
 
 NOW_MS = 1_800_000_000_000
 EVENTS = table_of(EVENT_TIME, *COLUMNS, time="moment", key="c1")

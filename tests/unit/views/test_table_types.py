@@ -23,7 +23,7 @@ from fluvial.plan.views.table_schemas import schema_columns, table_schema
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.operators.views.tables import StoredTable
-from support.sql_tables import (
+from support.table_rows import (
     AN_UUID,
     COLUMNS,
     EVENT_TIME,
