@@ -144,7 +144,7 @@ def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
     with chromium.new_context(base_url=str(api.base_url)) as context:
         page = context.new_page()
         errors = []
-        page.on("pageerror", errors.append)
+        page.on("pageerror", lambda error: errors.append(str(error)))
         page.goto("/")
         expect(page.locator(".definition")).to_contain_text("sum(price) AS revenue")
         expect(page.locator(".result tbody tr")).to_have_count(4)
