@@ -28,12 +28,12 @@ export function takeAlong(params) {
   );
 }
 
-function queryLine({ table, key: keys, from, to }) {
+function queryLine({ table, key: keys, from, to, zone }) {
   // As an argument, a key that begins with a hyphen would be read as an option.
   const first = keys.slice(0, 1).flatMap(splitKey);
   const isPlain = !first.some((part) => part.startsWith("-"));
   const options = keys.slice(isPlain ? 1 : 0).map((key) => `--key=${key}`);
-  return ["fluvial", "query", table, ...(isPlain ? first : []), ...options, ...(from ? ["--from", from, "--to", to] : [])].map(quoted).join(" ");
+  return ["fluvial", "query", table, ...(isPlain ? first : []), ...options, ...(from ? ["--from", from, "--to", to] : []), ...(zone ? ["--zone", zone] : [])].map(quoted).join(" ");
 }
 
 function copy(name, line) {
