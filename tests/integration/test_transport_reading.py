@@ -208,3 +208,29 @@ async def test_busy_app_gets_fewer_batches_of_continuous_traffic(
                 await publisher.publish_records(topic, [ProducerRecord(None, b"reading")])
                 await asyncio.sleep(0.02)
     assert sum(span_ms >= 350 for span_ms in spans_ms) >= 3
+
+
+@pytest.mark.extended
+async def test_restore_that_makes_progress_outlasts_the_time_limit(kafka: KafkaSettings) -> None:
+    async def positions(tps):
+        calls.append(tps)
+        if len(calls) == 1:
+            app.is_restoring = True
+            await asyncio.Event().wait()
+        return dict.fromkeys(tps, 1)
+
+    with fresh_topic(kafka) as name:
+        produce(kafka, name, [b"covered", b"new"])
+        app = app_for(kafka, name, group_id(), positions=positions)
+        app.conf.broker_request_timeout = 10.0
+        calls = []
+        seen = []
+
+        @app.agent(app.batch_topic(name))
+        async def collect(stream):
+            async for batch in stream:
+                seen.extend(rows(batch.columns()))
+
+        async with running(app):
+            await eventually(lambda: bool(seen) or app.failure is not None)
+    assert seen == [(1, b"new")]

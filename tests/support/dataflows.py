@@ -62,7 +62,9 @@ TABLES = {table.name: table for table in (READINGS, ORDERS)}
 # With these, some dozen rows take the paths of millions.
 TINY_THRESHOLDS = {
     "operator.REFRESH_BYTES": 800,
-    "recomputing.ROWS_PER_REFRESH": 15,
+    "portions.ROWS_PER_REFRESH": 15,
+    "portions.MOST_DIRTY_REGIONS": 10,
+    "store.MERGE_STEP_BYTES": 2_000,
     "recomputing.READS_PER_CHANGE": 1,
     "segments.MOST_BYTES_IN_MEMORY": 1_500,
     "shuffle.PIECE_BYTES": 900,

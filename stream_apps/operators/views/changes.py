@@ -95,13 +95,15 @@ def starts_of(*ordered: I64) -> Mask:
 
 def consolidate(changes: pa.Table) -> pa.Table:
     """Return the net effect of changes in the order of their keys: −a +b −b +c becomes −a +c, and +a −a nothing."""
+    changes = changes.combine_chunks()
     keys = keys_of(changes)
     order = sort_keys(keys)
     signs = numbers_of(changes, SIGN)
     if (signs == REMOVED).any():
         is_first = starts_of(*(numbers[order] for numbers in keys))
         order = order[np.where(signs[order] == REMOVED, is_first, np.roll(is_first, -1))]
-    return take_rows(changes, order)
+    is_unchanged = len(order) == len(changes) and (order[1:] > order[:-1]).all()
+    return changes if is_unchanged else take_rows(changes, order)
 
 
 def number_repetitions(groups: I64, contents: I64) -> I64:

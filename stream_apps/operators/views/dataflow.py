@@ -8,13 +8,15 @@ from fluvial.engine.snapshots import State, part_of, with_prefix
 from fluvial.plan.views.nodes import ID, SIGN, Exchange, Map, Node, Recompute, Scan
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.operators.views.changes import Failure, consolidate, numbers_of, with_columns
+from fluvial.stream_apps.operators.views.cache import ViewResourceError
+from fluvial.stream_apps.operators.views.changes import Failure, consolidate, measure_rows, numbers_of, with_columns
 from fluvial.stream_apps.operators.views.erasure import Purges
 from fluvial.stream_apps.operators.views.hashing import mix
 from fluvial.stream_apps.operators.views.mapping import Mapper
+from fluvial.stream_apps.operators.views.portions import count_portion_rows
 from fluvial.stream_apps.operators.views.recomputing import Recomputer
-from fluvial.stream_apps.operators.views.segments import Segment
-from fluvial.stream_apps.operators.views.workspace import Workspace
+from fluvial.stream_apps.operators.views.segments import Segment, serialize_rows
+from fluvial.stream_apps.operators.views.workspace import MEMORY_HINT, TooManyRowsError, Workspace
 
 # Where the changes of the table arrive. Those of an exchange arrive under its number.
 TABLE = -1
@@ -53,7 +55,7 @@ class Dataflow:
             if isinstance(node, Recompute)
         }
         self.purges = Purges(view, place)
-        #: The changes since the last refresh.
+        #: The changes since the last refresh, and under its number those that a multiplying `Map` has postponed.
         self.inbox: dict[int, list[Segment]] = {}
 
     @property
@@ -68,7 +70,7 @@ class Dataflow:
         if not changes.size:
             self.purges.pending.add(channel)
             return
-        self.inbox.setdefault(channel, []).append(Segment(self._workspace, changes))
+        self.inbox.setdefault(channel, []).append(Segment(self._workspace, changes, is_brief=True))
 
     def refresh(self, *, is_backlog: bool) -> Refreshed:
         """Run all nodes once. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
@@ -76,8 +78,9 @@ class Dataflow:
         arrived = {
             channel: consolidate(pa.concat_tables(one.open() for one in segments))
             for channel, segments in self.inbox.items()
+            if channel not in self._mappers
         }
-        self.inbox = {}
+        self.inbox = {channel: segments for channel, segments in self.inbox.items() if channel in self._mappers}
         refreshed = Refreshed()
         outputs: dict[Node, pa.Table] = {}
         for number, node in enumerate(view.nodes):
@@ -92,6 +95,8 @@ class Dataflow:
                 changes = arrived.get(number)
             elif isinstance(node, Scan):
                 changes = _rename(arrived[TABLE], list(node.fields.values()), list(node.fields)) if arrived else None
+            elif isinstance(node, Map) and node.multiplies:
+                changes = self._multiply(number, inputs[0], refreshed.failures)
             elif isinstance(node, Map):
                 changes = None if inputs[0] is None else self._mappers[number].apply(inputs[0], refreshed.failures)
             else:
@@ -100,8 +105,35 @@ class Dataflow:
                 outputs[node] = changes
         if (result := outputs.get(view.nodes[-1])) is not None:
             refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
-        refreshed.purged = self.purges.advance(self.recomputers)
+        refreshed.purged = self.purges.advance(self.recomputers, self.inbox)
         return refreshed
+
+    def _multiply(self, number: int, changes: pa.Table | None, failures: list[Failure]) -> pa.Table | None:
+        """Run a `Map` such as ``unnest`` over its oldest changes, until it has produced the rows of one refresh."""
+        if changes is not None:
+            self.receive(number, serialize_rows(changes))
+        queue = self.inbox.pop(number, [])
+        outputs: list[pa.Table] = []
+        while queue:
+            rows = queue[0].open()
+            row_bytes = measure_rows(rows) // len(rows)
+            most_rows = count_portion_rows(row_bytes)
+            if 2 * sum(map(len, outputs)) > most_rows:
+                self.inbox[number] = queue
+                break
+            if len(rows) == 1:
+                # Its size may be that of the list which is unnested.
+                most_rows = self._workspace.count_fitting_rows(8 * rows.num_columns)
+            try:
+                outputs.append(self._mappers[number].apply(rows, failures, most_rows))
+                del queue[0]
+            except TooManyRowsError:
+                if len(rows) == 1:
+                    raise ViewResourceError(f"one row yields more than {most_rows:,} rows", hint=MEMORY_HINT) from None
+                size = -(-len(rows) // 4)
+                parts = (rows.slice(first, size) for first in range(0, len(rows), size))
+                queue[:1] = [Segment(self._workspace, serialize_rows(part), is_brief=True) for part in parts]
+        return consolidate(pa.concat_tables(outputs)) if len(outputs) > 1 else next(iter(outputs), None)
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""

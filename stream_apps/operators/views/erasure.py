@@ -5,7 +5,7 @@ segments are merged. So a *purge* follows the removals from node to node, and co
 no dirty rows left. Through an exchange, it travels as a stream without bytes.
 """
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 
 import numpy as np
 import pyarrow as pa
@@ -42,7 +42,7 @@ class Purges:
             number for number, node in enumerate(self._nodes) if isinstance(node, Scan) and node.table == self._place
         }
 
-    def advance(self, recomputers: Mapping[int, Recomputer]) -> list[int]:
+    def advance(self, recomputers: Mapping[int, Recomputer], postponing: Container[int]) -> list[int]:
         """Compact what a refresh has left clean, and return the exchanges through which purges continue."""
         purged: set[Node] = set()
         exchanges = []
@@ -53,7 +53,7 @@ class Purges:
                 else:
                     self.pending.add(number)
             recomputer = recomputers.get(number)
-            if number not in self.pending or (recomputer is not None and len(recomputer.dirty)):
+            if number not in self.pending or number in postponing or (recomputer is not None and len(recomputer.dirty)):
                 continue
             for store in recomputer.stores if recomputer else ():
                 store.purge()

@@ -35,18 +35,19 @@ class FailureIsolator:
         self._workspace = workspace
         self._select = f"SELECT {select_list(node.select, types)}"
 
-    def run(self, inputs: Sequence[pa.Table], failures: list[Failure]) -> pa.Table:
+    def run(self, inputs: Sequence[pa.Table], failures: list[Failure], most_rows: int | None = None) -> pa.Table:
         """Return the result of the node's statement, and add what is left out to ``failures``.
 
         Raises:
             ExpressionError: it fails, and the regions must be halved.
+            TooManyRowsError: the result has more than ``most_rows``.
         """
         try:
-            return self._run(inputs)
+            return self._run(inputs, most_rows=most_rows)
         except ExpressionError as error:
             with suppress(ExpressionError):  # the first error is the one that users can understand
                 if isinstance(self._node, Join):
-                    return self._join_valid_pairs(self._node, inputs, str(error), failures)
+                    return self._join_valid_pairs(self._node, inputs, str(error), failures, most_rows)
                 if self._node.kind.startswith("whole"):
                     return self._run_on_valid_rows(inputs, failures)
             raise
@@ -69,18 +70,18 @@ class FailureIsolator:
                 return self._report(own[:1], source.columns if is_row else access.scope, message)[0]
         return Failure(message, {})
 
-    def _run(self, inputs: Sequence[pa.Table], clauses: str = "") -> pa.Table:
-        return self._workspace.run(f"{self._select} {clauses or self._node.clauses}", inputs, self._types)
+    def _run(self, inputs: Sequence[pa.Table], clauses: str = "", most_rows: int | None = None) -> pa.Table:
+        return self._workspace.run(f"{self._select} {clauses or self._node.clauses}", inputs, self._types, most_rows)
 
     def _report(self, rows: pa.Table, columns: Sequence[str], message: str) -> list[Failure]:
         texts = format_rows(self._workspace, rows, list(dict.fromkeys(columns)), self._types)
         return [Failure(message, values) for values in texts]
 
     def _join_valid_pairs(
-        self, join: Join, inputs: Sequence[pa.Table], message: str, failures: list[Failure]
+        self, join: Join, inputs: Sequence[pa.Table], message: str, failures: list[Failure], most_rows: int | None
     ) -> pa.Table:
         safe = f"JOIN __input1 ON {join.safe_condition}"
-        rows = self._run(inputs, f"FROM __input0 {join.join_type} {safe} AND try({join.fallible_condition})")
+        rows = self._run(inputs, f"FROM __input0 {join.join_type} {safe} AND try({join.fallible_condition})", most_rows)
         columns = {column: column for source in join.inputs for column in source.columns}
         query = (
             f"SELECT {select_list(columns, self._types)} FROM __input0 {safe} "

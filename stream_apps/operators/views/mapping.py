@@ -40,15 +40,19 @@ class Mapper:
         self._failing_query = f"SELECT {ID} FROM {node.source} WHERE try({outcome}) IS NULL"
         self._empty = workspace.schema_of([ID, *self._computed], types).empty_table()
 
-    def apply(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
-        """Return the changes of the output. Rows for which an expression fails are left out, and added to ``failures``."""
+    def apply(self, changes: pa.Table, failures: list[Failure], most_rows: int | None = None) -> pa.Table:
+        """Return the changes of the output. Rows for which an expression fails are left out, and added to ``failures``.
+
+        Raises:
+            TooManyRowsError: they are more than ``most_rows``.
+        """
         node = self._node
         changes = with_columns(changes, {column: changes[source] for column, source in self._renamed.items()})
         if self._computed or node.where:
             # In the statement, the id is the number of the change.
             numbered = with_columns(changes.select(self._reads), {ID: np.arange(len(changes))})
             errors: dict[int, str] = {}
-            computed = self._compute(numbered, errors)
+            computed = self._compute(numbered, errors, most_rows)
             failures += self._describe_failures(changes, errors)
             changes = self._attach(changes, computed)
         return changes.select([ID, SIGN, *node.columns])
@@ -66,9 +70,9 @@ class Mapper:
             columns[ID] = mix(numbers_of(changes, ID), number_repetitions(numbers, hash_rows(computed, self._computed)))
         return with_columns(changes, columns)
 
-    def _compute(self, rows: pa.Table, errors: dict[int, str]) -> pa.Table:
+    def _compute(self, rows: pa.Table, errors: dict[int, str], most_rows: int | None) -> pa.Table:
         try:
-            return self._workspace.run(self._query, [rows], self._types) if len(rows) else self._empty
+            return self._workspace.run(self._query, [rows], self._types, most_rows) if len(rows) else self._empty
         except ExpressionError as error:
             message = str(error)
         numbers = numbers_of(rows, ID)
@@ -86,7 +90,7 @@ class Mapper:
                 take_rows(rows, ~is_failing),
                 *(rows.slice(row, 1) for row in failing[:MOST_EXPLAINED_ROWS].tolist()),
             ]
-        return pa.concat_tables([self._compute(part, errors) for part in parts])
+        return pa.concat_tables([self._compute(part, errors, most_rows) for part in parts])
 
     def _find_failing(self, rows: pa.Table) -> I64:
         try:

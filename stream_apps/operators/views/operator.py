@@ -38,6 +38,7 @@ from fluvial.stream_apps.operators.views.erasure import erase_rows
 from fluvial.stream_apps.operators.views.marks import ErasureMark, mark_record, read_erasure_marks
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
+from fluvial.stream_apps.operators.views.store import Store
 from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.stream_apps.operators.views.workspace import open_workspace
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, DeadLetter, report_left_out_row
@@ -46,8 +47,12 @@ from fluvial.transport.record_batches import null_value_longs
 # Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
 REFRESH_BYTES = 8 << 20
 RECORD_OVERHEAD_BYTES = 32
-# While records keep arriving, a partition waits a second for every so many rows that its last refresh has read.
-READ_ROWS_PER_SECOND = 50_000
+# The shares of its time that a partition spends on the statements of one view: while records keep arriving, and afterwards.
+# So an expensive view is refreshed less often, and leaves the threads to the others.
+BUSY_SHARE = 0.1
+IDLE_SHARE = 0.5
+# So much of each refresh does not count, so that the timing of cheap views does not depend on the machine.
+FREE_SECONDS = 0.05
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
@@ -67,6 +72,7 @@ class ViewOperator(Operator):
         self.view = view
         self.dataflow = Dataflow(view, step.place, context.partition, workspace)
         self._context = context
+        self._workspace = workspace
         self._table = None
         if step.place != SHUFFLE:
             self._table = StoredTable(view.tables[step.place], view.fields_of(step.place), workspace, context.partition)
@@ -78,6 +84,7 @@ class ViewOperator(Operator):
         self._awaits_mark = False
         self._is_rested = False
         self._marked_at = -np.inf
+        self._statement_seconds = 0.0
         # For the ledger: all that follows from the records before this offset is published.
         self._published_before = 0
 
@@ -163,7 +170,9 @@ class ViewOperator(Operator):
         offset = int(flow.records.offset[record_row])
         time_ms = int(flow.records.timestamp[record_row])
         self._unrefreshed_bytes = 0
+        started = self._workspace.cpu_seconds
         refreshed = self.dataflow.refresh(is_backlog=is_backlog)
+        self._statement_seconds = self._workspace.cpu_seconds - started
         if not self.dataflow.is_dirty:
             self.dirty_since_ms = None
             self._published_before = offset + 1
@@ -206,11 +215,12 @@ class ViewOperator(Operator):
         if request.reason is FlushReason.END_OF_REPAIR:
             return
         if request.reason is FlushReason.TIMER:
-            rows_read = sum(recomputer.rows_read for recomputer in self.dataflow.recomputers.values())
-            if self.dataflow.inbox and request.now < self._marked_at + rows_read / READ_ROWS_PER_SECOND:
+            share = BUSY_SHARE if self._unrefreshed_bytes else IDLE_SHARE
+            if request.now < self._marked_at + (self._statement_seconds - FREE_SECONDS) / share:
                 return
             self._marked_at = request.now
-            self._is_rested = True
+            # While a mark is on its way, it is not known how expensive that refresh will be.
+            self._is_rested = not self._awaits_mark
         self._request_refresh(output)
 
     def _request_refresh(self, output: StageOutput) -> None:
@@ -230,9 +240,17 @@ class ViewOperator(Operator):
 
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:
         """Return the size of its stored rows."""
+        return {metrics.VIEW_BYTES: sum(store.size_bytes for store in self._list_stores())}
+
+    def state_bytes(self) -> int:
+        """Return the size of what every checkpoint reads. Large segments are uploaded once, and never copied."""
+        dirty_bytes = sum(3 * one.dirty.scopes.nbytes for one in self.dataflow.recomputers.values())
+        segments = (segment for store in self._list_stores() for segment in store.segments)
+        return dirty_bytes + sum(segment.size_bytes for segment in segments if segment.is_small)
+
+    def _list_stores(self) -> list[Store]:
         stores = [store for recomputer in self.dataflow.recomputers.values() for store in recomputer.stores]
-        stores += [] if self._table is None else [self._table.store]
-        return {metrics.VIEW_BYTES: sum(store.size_bytes for store in stores)}
+        return stores if self._table is None else [*stores, self._table.store]
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return the state. Its segments never change, so they are not copied."""

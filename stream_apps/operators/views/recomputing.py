@@ -19,6 +19,7 @@ from fluvial.plan.views.nodes import (
     SIGN,
     UNLIMITED,
     Access,
+    Join,
     Recompute,
     Total,
     is_time,
@@ -39,18 +40,24 @@ from fluvial.stream_apps.operators.views.changes import (
 )
 from fluvial.stream_apps.operators.views.hashing import hash_rows, mix, positions_of
 from fluvial.stream_apps.operators.views.isolation import FailureIsolator
+from fluvial.stream_apps.operators.views.portions import (
+    MOST_DIRTY_REGIONS,
+    count_changes,
+    count_portion_rows,
+    limit_regions,
+    split_region,
+)
 from fluvial.stream_apps.operators.views.reach import find_affected, find_needed
 from fluvial.stream_apps.operators.views.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.operators.views.store import Store
 from fluvial.stream_apps.operators.views.workspace import (
     MEMORY_HINT,
     ExpressionError,
+    TooManyRowsError,
     Workspace,
     select_list,
 )
 
-# One refresh reads about so many rows, or twice its changes. The remaining regions stay dirty.
-ROWS_PER_REFRESH = 400_000
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
 READS_PER_CHANGE = 4
 # The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
@@ -82,6 +89,14 @@ class Recomputer:
             for columns in (*(one.columns for one in node.inputs), self._values)
         ]
         self._output = self.stores[-1]
+        # The stores of which a shorter region needs fewer rows.
+        self._divisible = [
+            store
+            for store, access in zip(self.stores, node.accesses, strict=False)
+            if access.position is not None and UNLIMITED not in (access.before.distance, access.after.distance)
+        ]
+        if self._divisible and isinstance(node, Join):
+            self._divisible.append(self._output)
         self.dirty = (
             Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and partition == 0 else NO_REGIONS
         )
@@ -96,6 +111,7 @@ class Recomputer:
         """Apply the changes of each input, and return those of the output."""
         outputs = [self._output.empty]
         changed_rows = 0
+        changed_bytes = 0
         for changes, access, store in zip(inputs, self._node.accesses, self.stores, strict=False):
             if changes is None:
                 continue
@@ -105,6 +121,7 @@ class Recomputer:
                     changes, {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
                 )
             )
+            changed_bytes += len(changes) * store.row_bytes
             self._retry_failed(numbers_of(changes, SCOPE))
             if isinstance(self._node, Total):
                 outputs.append(self._update_totals(changes))
@@ -113,11 +130,17 @@ class Recomputer:
         self._credit += READS_PER_CHANGE * changed_rows
         self.rows_read = 0
         if len(self.dirty):
-            outputs.append(
-                self._recompute_dirty(max(ROWS_PER_REFRESH, 2 * changed_rows), failures, is_backlog=is_backlog)
-            )
+            # At least twice the changes, in order to keep up with them.
+            most_rows = max(count_portion_rows(self._row_bytes), 2 * changed_bytes // self._row_bytes)
+            outputs.append(self._recompute_dirty(most_rows, failures, is_backlog=is_backlog))
+            self.dirty = limit_regions(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
         return pa.concat_tables(outputs).select([ID, SIGN, *self._node.columns])
+
+    @property
+    def _row_bytes(self) -> int:
+        """The size of a row of each input together, as in the result of a join."""
+        return max(sum(store.row_bytes for store in self.stores[:-1]), 1)
 
     def _retry_failed(self, changed_scopes: I64) -> None:
         if len(self._failed):
@@ -146,51 +169,93 @@ class Recomputer:
         costs = np.zeros(len(self.dirty), np.int64)
         for store, regions in zip(self.stores, needed, strict=False):
             costs += store.count(_without_overlaps(regions))
-        if is_backlog and costs.sum() > self._credit:
+        if is_backlog and costs.sum() > self._credit and len(self.dirty) <= MOST_DIRTY_REGIONS:
             return self._output.empty
+        if isinstance(self._node, Join):  # the rows to replace may be many times those that it reads
+            costs = np.maximum(costs, self._output.count(self.dirty))
         turn = np.roll(np.arange(len(costs)), -int(self.dirty.scopes.searchsorted(self._last_scope, "right")))
-        turn = turn[np.cumsum(costs[turn]) - costs[turn] <= max(most_rows, 2 * costs[turn[0]])]
-        self._last_scope = int(self.dirty.scopes[turn[-1]])
-        self._require_memory(int(costs[turn].max()))
-        self.rows_read = int(costs[turn].sum())
-        is_chosen = np.zeros(len(costs), np.bool_)
+        # The first region also pays for the rows that it shares with the following ones.
+        turn = turn[np.cumsum(costs[turn]) - costs[turn] <= most_rows + costs[turn[0]]]
+        if isinstance(self._node, Total) and costs[turn[0]] > most_rows:
+            self.rows_read = int(costs[turn[0]])
+            return self._fold_total(self._take_dirty(turn[:1]), most_rows, failures)
+        is_large = costs[turn] > most_rows
+        if is_large[0] and count_changes(self._divisible, self.dirty[turn[:1]])[0] > most_rows:
+            chosen, rest = split_region(self._divisible, self._take_dirty(turn[:1]), most_rows)
+            self.dirty |= rest
+            needed = self._find_needed(chosen)
+            costs = np.sum([store.count(some) for store, some in zip(self.stores, needed, strict=False)], axis=0)
+        else:
+            # A large region waits until it is the first.
+            turn = turn[np.cumsum(is_large) == is_large[0]]
+            chosen = self._take_dirty(turn)
+            needed = [regions[np.sort(turn)] for regions in needed]
+            costs = costs[turn]
+        self.rows_read = int(costs.sum())
+        if costs.max() > self._count_fitting_rows(most_rows):
+            raise ViewResourceError(
+                f"one scope of its step '{self._node.kind}' has {costs.max():,} rows", hint=MEMORY_HINT
+            )
+        return self._compute(chosen, needed, most_rows, failures)
+
+    def _take_dirty(self, turn: I64) -> Regions:
+        is_chosen = np.zeros(len(self.dirty), np.bool_)
         is_chosen[turn] = True
         chosen = self.dirty[is_chosen]
+        self._last_scope = int(self.dirty.scopes[turn[-1]])
         self.dirty = self.dirty[~is_chosen]
-        return self._compute(chosen, [regions[is_chosen] for regions in needed], failures)
+        return chosen
 
-    def _require_memory(self, rows: int) -> None:
-        # Rows are in memory twice while they are sorted.
-        if (
-            rows > ROWS_PER_REFRESH
-            and 2 * rows * max(store.row_bytes for store in self.stores[:-1]) > self._workspace.memory_bytes / 2
-        ):
-            raise ViewResourceError(f"one scope of its step '{self._node.kind}' has {rows:,} rows", hint=MEMORY_HINT)
+    def _count_fitting_rows(self, most_rows: int) -> int:
+        return max(2 * most_rows, self._workspace.count_fitting_rows(self._row_bytes))
+
+    def _fold_total(self, group: Regions, part_rows: int, failures: list[Failure]) -> pa.Table:
+        """Compute a large group anew, by adding one part of its rows after the other."""
+        previous = self._output.empty
+        results = []
+        for rows in self.stores[0].read_in_parts(group, part_rows):
+            try:
+                total = self._workspace.run(self._query, [rows, previous], self._types)
+            except ExpressionError as error:
+                failures.append(self._isolator.describe(group, [rows], str(error)))
+                self._failed |= group
+                results = []
+                break
+            results = [total]
+            previous = with_sign(with_columns(total, {ID: total[SCOPE]}), ADDED).select(self._output.schema.names)
+        return self._replace(self._output.read(group), results)
 
     def _find_needed(self, regions: Regions) -> list[Regions]:
         return [
             find_needed(store, access, regions) for store, access in zip(self.stores, self._node.accesses, strict=False)
         ]
 
-    def _compute(self, regions: Regions, needed: Sequence[Regions], failures: list[Failure]) -> pa.Table:
-        """Replace the output in some regions. If the statement fails, halve them until the failing ones are found."""
+    def _compute(
+        self, regions: Regions, needed: Sequence[Regions], most_rows: int, failures: list[Failure]
+    ) -> pa.Table:
+        """Replace the output in some regions. If the statement fails, or yields too many rows, halve them."""
         previous = [self._output.empty] if isinstance(self._node, Total) else []
         pending = [(regions, needed)]
         old = [self._output.empty]
-        results = []
+        results: list[pa.Table] = []
         statements = 0
-        while pending and statements < STATEMENTS_PER_REFRESH:
+        while pending and statements < STATEMENTS_PER_REFRESH and 2 * sum(map(len, results)) <= most_rows:
             statements += 1
             regions, needed = pending.pop()
             inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
+            limit = self._limit_result(regions, inputs, most_rows)
             try:
-                rows = self._isolator.run([*inputs, *previous], failures)
+                rows = self._isolator.run([*inputs, *previous], failures, limit)
                 # Rows at the edges were only read for their neighbours, and lack their own.
                 results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
-            except ExpressionError as error:
+            except (ExpressionError, TooManyRowsError) as error:
                 if halves := self._isolator.halve(regions, inputs):
                     pending += [(half, self._find_needed(half)) for half in halves]
                     continue
+                if isinstance(error, TooManyRowsError):
+                    raise ViewResourceError(
+                        f"one scope of its step '{self._node.kind}' yields more than {limit:,} rows", hint=MEMORY_HINT
+                    ) from None
                 failures.append(self._isolator.describe(regions, inputs, str(error)))
                 if isinstance(self._node, Total):
                     self._failed |= regions
@@ -198,6 +263,14 @@ class Recomputer:
         for postponed, _ in pending:
             self.dirty |= postponed
         return self._replace(pa.concat_tables(old), results)
+
+    def _limit_result(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> int | None:
+        """Return how many rows a join may yield. The memory only matters where exceeding it stops the worker."""
+        if not isinstance(self._node, Join):
+            return None
+        if self._isolator.halve(regions, inputs):
+            return max(most_rows, sum(map(len, inputs)))
+        return self._count_fitting_rows(most_rows)
 
     def _replace(self, old: pa.Table, results: Sequence[pa.Table]) -> pa.Table:
         """Store the results of the statement instead of some old rows, and return the difference."""

@@ -43,6 +43,8 @@ class Regions:
 
     def merged(self) -> "Regions":
         """Return the same rows as ascending regions that do not overlap: 1…5, 9…9, 3…7 becomes 1…7, 9…9."""
+        if (self.scopes[1:] > self.scopes[:-1]).all():
+            return self
         order = sort_keys((self.scopes, self.firsts, self.firsts))
         scopes = self.scopes[order]
         firsts = self.firsts[order]
@@ -61,7 +63,10 @@ class Regions:
     def contain(self, scopes: I64, positions: I64) -> Mask:
         """Return which rows are inside. The regions must be `merged`, and not empty."""
         candidates = search_keys((self.scopes, self.firsts, self.firsts), first_keys(scopes, positions + 1)) - 1
-        return (candidates >= 0) & (self.scopes[candidates] == scopes) & (self.lasts[candidates] >= positions)
+        is_inside: Mask = (
+            (candidates >= 0) & (self.scopes[candidates] == scopes) & (self.lasts[candidates] >= positions)
+        )
+        return is_inside
 
 
 NO_REGIONS = Regions(*np.zeros((3, 0), np.int64))

@@ -18,10 +18,17 @@ MOST_BYTES_IN_MEMORY = 64 << 10
 
 def serialize_rows(rows: pa.Table) -> pa.Buffer:
     """Return an Arrow stream with one batch."""
-    sink = pa.BufferOutputStream()
+    rows = rows.combine_chunks()
+    # A growing buffer would be copied several times, and be up to twice too large.
+    content = pa.allocate_buffer(_write_rows(rows, pa.MockOutputStream()))
+    _write_rows(rows, pa.FixedSizeBufferWriter(content))
+    return content
+
+
+def _write_rows(rows: pa.Table, sink: pa.NativeFile) -> int:
     with pa.ipc.new_stream(sink, rows.schema) as stream:
-        stream.write_table(rows.combine_chunks())
-    return sink.getvalue()
+        stream.write_table(rows)
+    return int(sink.tell())
 
 
 def deserialize_rows(content: Any) -> pa.Table:
@@ -30,14 +37,14 @@ def deserialize_rows(content: Any) -> pa.Table:
 
 
 class Segment(Immutable):
-    """Its file is deleted with this object."""
+    """Its file is deleted with this object. Small and short-lived ones stay in memory if there is room."""
 
-    def __init__(self, workspace: Workspace, content: pa.Buffer) -> None:
+    def __init__(self, workspace: Workspace, content: pa.Buffer, *, is_brief: bool = False) -> None:
         self.size_bytes = content.size
         self._cache = workspace.cache
         self._content: pa.Buffer | Path = content
-        if self.is_small and workspace.small_segments.reserve(content.size):
-            weakref.finalize(self, workspace.small_segments.release, content.size)
+        if (self.is_small or is_brief) and workspace.segment_memory.reserve(content.size):
+            weakref.finalize(self, workspace.segment_memory.release, content.size)
         else:
             self._content = self._cache.write_file(content)
             weakref.finalize(self, self._cache.remove_file, self._content, content.size)

@@ -1,8 +1,9 @@
 """What the views of one process share: a database, a folder for their rows, and the limits of both."""
 
 import threading
+import time
 from collections.abc import Mapping, Sequence
-from functools import cache
+from functools import cache, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -15,11 +16,17 @@ from fluvial.stream_apps.operators.views.cache import Budget, DiskCache, ViewRes
 
 # Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
 _SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
+# Parsing and binding take a third of the time of a small statement.
+CACHED_STATEMENTS = 512
 MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fluvial explain` shows them"
 
 
 class ExpressionError(Exception):
     """An expression fails for some value."""
+
+
+class TooManyRowsError(Exception):
+    """A statement has a larger result than its caller allows."""
 
 
 class _Slot:
@@ -41,14 +48,14 @@ class Workspace:
     """Thread-safe.
 
     Attributes:
-        memory_bytes: the limit. DuckDB gets three eighths, and small segments a sixteenth. The rest is for the rows of the two
+        memory_bytes: the limit. DuckDB gets three eighths, and segments a sixteenth. The rest is for the rows of the two
             refreshes that a worker runs at a time.
     """
 
     def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:
         self.cache = DiskCache(parent, disk_bytes)
         self.memory_bytes = memory_bytes
-        self.small_segments = Budget(memory_bytes // 16)
+        self.segment_memory = Budget(memory_bytes // 16)
         # It must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
         self._database = open_database(3 * memory_bytes // 8)
         self._threads = threading.local()
@@ -60,17 +67,25 @@ class Workspace:
             self._arrow_types[sql_type] = self.run(f"SELECT NULL::{carrier_type(sql_type)}", [], types).schema.types[0]
         return pa.schema([(column, self._arrow_types[types[column]]) for column in columns])
 
-    def run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str]) -> pa.Table:
+    def run(
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], most_rows: int | None = None
+    ) -> pa.Table:
         """Return the result of a query over ``__input0``, ``__input1`` and so on, whose columns have these SQL types.
 
         Raises:
             ExpressionError: it fails for these rows.
+            TooManyRowsError: it has more than ``most_rows``.
             ViewResourceError: it needs too much memory.
         """
         thread = self._threads
         if not hasattr(thread, "cursor"):
             thread.cursor = self._database.cursor()
             thread.slots = {}
+            thread.bind = lru_cache(CACHED_STATEMENTS)(thread.cursor.sql)
+        started = time.thread_time()
+        if most_rows is not None:
+            # Rounded up, so that there are few different statements.
+            query = f"FROM ({query}) LIMIT {1 << most_rows.bit_length()}"
         slots = [self._find_slot(number, rows.schema) for number, rows in enumerate(inputs)]
         tables = []
         for number, (slot, rows) in enumerate(zip(slots, inputs, strict=True)):
@@ -78,7 +93,7 @@ class Workspace:
             columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in rows.schema.names)
             tables.append(f"__input{number} AS (SELECT {columns} FROM {slot.name})")
         try:
-            return thread.cursor.sql(f"WITH {', '.join(tables)} {query}" if tables else query).to_arrow_table()
+            result = thread.bind(f"WITH {', '.join(tables)} {query}" if tables else query).to_arrow_table()
         except duckdb.OutOfMemoryException as error:
             raise ViewResourceError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
         except _SYSTEM_ERRORS:
@@ -88,6 +103,19 @@ class Workspace:
         finally:
             for slot in slots:
                 slot.rows = slot.empty
+            thread.cpu_seconds = self.cpu_seconds + time.thread_time() - started
+        if most_rows is not None and len(result) > most_rows:
+            raise TooManyRowsError
+        return result
+
+    @property
+    def cpu_seconds(self) -> float:
+        """The time that the statements of the calling thread have taken."""
+        return getattr(self._threads, "cpu_seconds", 0.0)
+
+    def count_fitting_rows(self, row_bytes: int) -> int:
+        """Return the most rows that a refresh can have if it cannot divide them. They are copied while they are sorted."""
+        return self.memory_bytes // 8 // max(row_bytes, 1)
 
     def _find_slot(self, number: int, schema: pa.Schema) -> _Slot:
         slots: dict[tuple[int, pa.Schema], _Slot] = self._threads.slots
