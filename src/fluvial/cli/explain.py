@@ -1,6 +1,7 @@
 """``fluvial explain``: the graph of topics, pipelines and tables."""
 
 import json
+from collections.abc import Collection
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -22,31 +23,40 @@ def register(app: typer.Typer) -> None:
 def explain(
     pipelines: Annotated[
         list[str] | None,
-        typer.Argument(help="Only these pipelines and their sources. [default: all that are declared]"),
+        typer.Argument(help="Only these pipelines or views, and their sources. [default: all that are declared]"),
     ] = None,
     output: TextOrJsonOption = "text",
 ) -> None:
     """Check the declarations and show what follows from them.
 
     Prints each event topic with its record key, and below it the pipelines that read it: their repartitions, windows and
-    tables. No server is needed.
+    tables. Then each view follows, with its steps and what a change costs. No server is needed.
 
     Example: fluvial explain sensor_hour
     """
 
+    from fluvial.cli.explain_views import describe_view, format_view
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
-    catalog = load_catalog(load_settings())
+    settings = load_settings()
+    catalog = load_catalog(settings)
     try_user_code(catalog)
-    graph = describe_graph(catalog, catalog.select(",".join(pipelines or ())))
-    typer.echo(
-        json.dumps(graph, indent=2) if output == "json" else "\n\n".join("\n".join(_topic_lines(t)) for t in graph)
-    )
+    names = ",".join(pipelines or ())
+    views = catalog.select_views(names)
+    tables = [table for view in views for table in view.tables.values()] if names else catalog.tables.values()
+    graph = describe_graph(catalog, catalog.select(names), [table.topic for table in tables])
+    described = [describe_view(view, settings.worker) for view in views]
+    if output == "json":
+        typer.echo(json.dumps([*graph, *described], indent=2))
+    else:
+        typer.echo("\n\n".join(map("\n".join, [*map(_topic_lines, graph), *map(format_view, described)])))
 
 
-def describe_graph(catalog: "Catalog", pipelines: "tuple[PlannedPipeline, ...]") -> list[dict[str, Any]]:
-    """Return the event topics that the pipelines read, each with a tree of its readers, as plain values."""
+def describe_graph(
+    catalog: "Catalog", pipelines: "tuple[PlannedPipeline, ...]", table_topics: Collection[str] = ()
+) -> list[dict[str, Any]]:
+    """Return ``table_topics`` and the event topics that the pipelines read, each with a tree of its readers, as plain values."""
 
     def readers(topic: str) -> list[dict[str, Any]]:
         return [
@@ -65,7 +75,7 @@ def describe_graph(catalog: "Catalog", pipelines: "tuple[PlannedPipeline, ...]")
             "readers": readers(name),
         }
         for name, topic in catalog.event_topics.items()
-        if readers(name)
+        if readers(name) or name in table_topics
     ]
 
 

@@ -16,6 +16,7 @@ from fluvial.plan.views.table_schemas import table_schema, table_topic
 
 # What Kafka, Avro and Cassandra all allow.
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
+_SYSTEM_TABLES = ("alerts", "replays", "schema_migrations", "series", "series_catalogue", "store_marks")
 
 
 def collect_tables(graph: GraphDraft) -> None:
@@ -49,6 +50,8 @@ def _check_names(graph: GraphDraft, statements: list[SqlTable | View]) -> None:
                 f"{statement.name!r} cannot be the name of a topic and a table",
                 "use up to 48 ASCII letters, digits and underscores, and no digit first",
             )
+        if isinstance(statement, View) and statement.name.lower() in _SYSTEM_TABLES:
+            statement.location.refuse(f"{statement.name} is a table of fluvial itself", "rename the view")
         if owner := owners.get(statement.name.lower()):
             shipped = "; worker.shipped = false removes the shipped pipelines" if owner == "a pipeline" else ""
             statement.location.refuse(f"{statement.name} is also the name of {owner}", f"rename one{shipped}")

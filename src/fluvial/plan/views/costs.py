@@ -57,6 +57,13 @@ def describe_node(view: PlannedView, node: Node) -> str:
     return "union"
 
 
+def name_strategy(node: Node) -> str:
+    """Return how a node finds its changed rows."""
+    if isinstance(node, Total):
+        return "incremental"
+    return "recomputed" if isinstance(node, Recompute) else "per batch"
+
+
 def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
     """Return what changes of its inputs cost a node; nothing if it stores no rows."""
     if not isinstance(node, Recompute) or not node.inputs:

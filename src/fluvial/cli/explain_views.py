@@ -1,0 +1,78 @@
+"""What ``fluvial explain`` says about a view."""
+
+from typing import Any
+
+from fluvial.output.text_tables import aligned_lines
+from fluvial.plan.views.costs import Cost, describe_node, estimate_costs, name_strategy
+from fluvial.plan.views.nodes import Exchange, Recompute
+from fluvial.plan.views.planned import PlannedView
+from fluvial.settings import WorkerSettings
+
+
+def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]:
+    """Return the plan of a view, its table and its costs, as plain values."""
+    numbers = {node: number for number, node in enumerate(view.nodes, 1)}
+    costs = {node: estimate_costs(view, node) for node in view.nodes}
+    repartitions = sum(isinstance(node, Exchange) for node in view.nodes)
+    return {
+        "view": view.name,
+        "digest": view.digest,
+        "columns": {column.name: column.type for column in view.columns},
+        "includes": [other.name for other in view.upstream],
+        "steps": [
+            {
+                "step": number,
+                "inputs": [numbers[one] for one in node.inputs],
+                "description": describe_node(view, node),
+                "strategy": name_strategy(node),
+                "costs": [cost.work for cost in costs[node]],
+            }
+            for node, number in numbers.items()
+        ],
+        "repartitions": repartitions,
+        "shuffle_topic": view.shuffle_topic if repartitions else None,
+        "grows_with": [
+            f"step {numbers[node]}: {_describe_growth(cost)}"
+            for node in costs
+            for cost in costs[node]
+            if cost.grows_with
+        ],
+        "stored_columns": {table: view.fields_of(table) for table in view.tables},
+        "stored_steps": [number for node, number in numbers.items() if isinstance(node, Recompute)],
+        "memory_mb": settings.view_memory_mb,
+        "disk_mb": settings.view_disk_mb,
+        "result_topic": view.result_topic,
+        "partition_key": list(view.layout.partition_key),
+        "clustering": list(view.layout.clustering),
+    }
+
+
+def _describe_growth(cost: Cost) -> str:
+    return cost.grows_with + (", however old" if cost.grows_with_history else "")
+
+
+def format_view(view: dict[str, Any]) -> list[str]:
+    """Return the lines for what `describe_view` has returned."""
+    primary_key = ", ".join([f"({', '.join(view['partition_key'])})", *view["clustering"]])
+    stored = [f"every row of {table} ({', '.join(columns)})" for table, columns in view["stored_columns"].items()]
+    if view["stored_steps"]:
+        stored.append(f"the input and output of step {', '.join(map(str, view['stored_steps']))}")
+    facts = {
+        "columns": [", ".join(view["columns"])],
+        "includes": [", ".join(view["includes"])] if view["includes"] else [],
+        "steps": [line for step in view["steps"] for line in _format_step(step)],
+        "repartitions": [f"{view['repartitions']}, in {view['shuffle_topic']}" if view["repartitions"] else "none"],
+        "cost grows with": view["grows_with"] or ["the changed rows only"],
+        "memory": [f"what a change reads must fit into {view['memory_mb']:,} MB (worker.view_memory_mb)"],
+        "disk": [*stored, f"up to {view['disk_mb']:,} MB for all views of a worker (worker.view_disk_mb)"],
+        "needs its input": ["until a checkpoint covers it; a rebuild needs all of it"],
+        "table": [f"{view['view']}, primary key ({primary_key})"],
+    }
+    rows = [("" if index else name, line) for name, lines in facts.items() for index, line in enumerate(lines)]
+    return [f"view {view['view']}", *(f"   {line}" for line in aligned_lines(rows))]
+
+
+def _format_step(step: dict[str, Any]) -> list[str]:
+    number = step["step"]
+    inputs = "" if step["inputs"] in ([], [number - 1]) else f" of {' and '.join(map(str, step['inputs']))}"
+    return [f"{number}. {step['description']}{inputs} [{step['strategy']}]", *(f"   {cost}" for cost in step["costs"])]
