@@ -1,22 +1,12 @@
 """A topic that is declared in Python, as a table for views."""
 
 import re
-from collections.abc import Mapping
-from typing import Any
 
+from fluvial.avro.sql_types import TIMESTAMPTZ
 from fluvial.declare.topics import Topic
 from fluvial.declare.views import SqlColumn, SqlTable
-from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, without_null
-
-_INSTANT = "TIMESTAMP WITH TIME ZONE"
-_SQL_TYPES = {
-    **dict.fromkeys(("string", "enum"), "VARCHAR"),
-    **dict.fromkeys(("bytes", "fixed"), "BLOB"),
-    **dict.fromkeys(("int", "long"), "BIGINT"),
-    "boolean": "BOOLEAN",
-    "date": "DATE",
-    "timestamp-millis": _INSTANT,
-}
+from fluvial.plan.row_schemas import RecordSchema
+from fluvial.plan.views.table_schemas import schema_columns
 
 
 def sql_name(topic: str) -> str:
@@ -26,11 +16,9 @@ def sql_name(topic: str) -> str:
 
 def topic_table(name: str, topic: Topic, schema: RecordSchema) -> SqlTable:
     """Return the table of a topic. It has the fields that pipelines can read too: single values and lists of them."""
-    columns = []
-    for field in schema["fields"]:
-        is_time = field["name"] == topic.event_time
-        if sql_type := _INSTANT if is_time else _sql_type(field_type(schema, field["name"], name)):
-            columns.append(SqlColumn(field["name"], sql_type, without_null(field["type"]) != field["type"]))
+    # The time may be declared as a plain number. An event without it is a dead letter.
+    time_column = SqlColumn(topic.event_time, TIMESTAMPTZ, is_nullable=False, per_second=1_000)
+    columns = [time_column if column.name == topic.event_time else column for column in schema_columns(schema)]
     time = (topic.event_time,) if topic.identity_has_time else ()
     identity = (*topic.identity_scope, *time, topic.identity[-1]) if topic.identity else ()
     return SqlTable(
@@ -42,17 +30,3 @@ def topic_table(name: str, topic: Topic, schema: RecordSchema) -> SqlTable:
         tuple(dict.fromkeys(identity)),
         source=topic.source,
     )
-
-
-def _sql_type(avro_type: Any) -> str | None:
-    kind = field_kind(avro_type)
-    if kind == "other":
-        return None
-    if kind == "number":
-        return "DOUBLE"
-    if kind == "list":
-        item = _sql_type(without_null(avro_type["items"]))
-        return f"{item}[]" if item in ("VARCHAR", "DOUBLE") else None
-    if isinstance(avro_type, Mapping):
-        return _SQL_TYPES.get(avro_type.get("logicalType", "")) or _sql_type(avro_type["type"])
-    return _SQL_TYPES[avro_type]
