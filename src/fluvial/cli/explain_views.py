@@ -14,6 +14,9 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
     numbers = {node: number for number, node in enumerate(view.nodes, 1)}
     costs = {node: estimate_costs(view, node) for node in view.nodes}
     repartitions = sum(isinstance(node, Exchange) for node in view.nodes)
+    growth = [
+        f"step {numbers[node]}: {_describe_growth(cost)}" for node in costs for cost in costs[node] if cost.grows_with
+    ]
     return {
         "view": view.name,
         "digest": view.digest,
@@ -31,12 +34,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
         ],
         "repartitions": repartitions,
         "shuffle_topic": view.shuffle_topic if repartitions else None,
-        "grows_with": [
-            f"step {numbers[node]}: {_describe_growth(cost)}"
-            for node in costs
-            for cost in costs[node]
-            if cost.grows_with
-        ],
+        "grows_with": list(dict.fromkeys(growth)),
         "stored_columns": {table: view.fields_of(table) for table in view.tables},
         "stored_steps": [number for node, number in numbers.items() if isinstance(node, Recompute)],
         "memory_mb": settings.view_memory_mb,
@@ -74,5 +72,5 @@ def format_view(view: dict[str, Any]) -> list[str]:
 
 def _format_step(step: dict[str, Any]) -> list[str]:
     number = step["step"]
-    inputs = "" if step["inputs"] in ([], [number - 1]) else f" of {' and '.join(map(str, step['inputs']))}"
+    inputs = "" if step["inputs"] in ([], [number - 1]) else f", from {' and '.join(map(str, step['inputs']))}"
     return [f"{number}. {step['description']}{inputs} [{step['strategy']}]", *(f"   {cost}" for cost in step["costs"])]

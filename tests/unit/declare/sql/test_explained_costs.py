@@ -1,0 +1,52 @@
+"""`fluvial explain` names all that the cost of a change grows with."""
+
+import pytest
+
+from fluvial import Declaration
+from fluvial.cli.explain_views import describe_view
+from fluvial.plan.graph import Catalog
+from fluvial.settings import WorkerSettings
+
+TABLES = """CREATE TABLE r (meter TEXT NOT NULL, t TIMESTAMPTZ NOT NULL, power DOUBLE) WITH (key = 'meter', time = 't');
+CREATE TABLE m (meter TEXT PRIMARY KEY, site TEXT, floor INT, area DOUBLE);"""
+HISTORY = "the rows with the same meter, however old"
+REMOVALS = "the rows with the same site (after some removals), however old"
+
+
+def plan(select):
+    return Catalog([Declaration.from_sql(f"{TABLES}\nCREATE MATERIALIZED VIEW v AS {select}")])
+
+
+@pytest.mark.parametrize(
+    ("select", "expected"),
+    [
+        ("SELECT meter, max(power), sum(power) FROM r GROUP BY ALL", []),
+        ("SELECT site, sum(floor) FROM m GROUP BY ALL", []),
+        ("SELECT site, max(floor) FROM m GROUP BY ALL", [REMOVALS]),
+        ("SELECT site, sum(area) FROM m GROUP BY ALL", [REMOVALS]),
+        ("SELECT meter, median(power) FROM r GROUP BY ALL", [HISTORY]),
+        ("SELECT t::DATE AS day, median(power) FROM r GROUP BY ALL", ["the rows with the same day"]),
+        ("SELECT lag(power) OVER (PARTITION BY meter ORDER BY t) FROM r", []),
+        ("SELECT sum(power) OVER (PARTITION BY meter ORDER BY t) FROM r", [HISTORY]),
+        ("FROM session(r, meter, t, INTERVAL 1 HOUR)", ["the length of a session"]),
+        ("FROM r JOIN m USING (meter)", ["the rows of step 2 with the same meter, however old"]),
+        (
+            "FROM r a JOIN r b USING (meter)",
+            [f"the rows of {side} with the same meter, however old" for side in ("step 2", "both sides")],
+        ),
+        (
+            "FROM r a JOIN r b ON a.meter = b.meter AND b.t BETWEEN a.t AND a.t + INTERVAL 1 HOUR",
+            ["the rows with the same meter within 1 h"],
+        ),
+    ],
+)
+def test_growth(select, expected):
+    described = describe_view(plan(select).views[0], WorkerSettings())
+    assert [line.partition(": ")[2] for line in described["grows_with"]] == expected
+
+
+def test_undivided_query_has_a_notice():
+    catalog = plan("WITH RECURSIVE n(i) AS (SELECT floor FROM m UNION SELECT i // 2 FROM n) FROM n")
+    [notice] = catalog.notices
+    assert notice.startswith("<sql>:3:31: view v recomputes a whole query, because of WITH RECURSIVE")
+    assert describe_view(catalog.views[0], WorkerSettings())["grows_with"] == ["step 3: all rows, however old"]
