@@ -56,6 +56,6 @@ def check_syntax(select: str, location: Location, subject: str) -> None:
     if parsed.get("error_type") != "parser":
         location.refuse(f"{subject} is not one query", "write one SELECT after AS")
     location.at_byte(select, int(parsed.get("position", 0))).refuse(
-        f"{subject}: {parsed['error_message']}",
+        f"{subject}: {parsed['error_message'].rstrip('.')}",
         "look for a missing comma or a misspelled keyword up to here; a name that is a keyword needs double quotes",
     )

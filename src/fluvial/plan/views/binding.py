@@ -10,7 +10,7 @@ from typing import Any, NoReturn
 import duckdb
 
 from fluvial.declare.sql.habits import NAME_HABITS, QUERY_HABITS, match_habit
-from fluvial.declare.sql.options import find_column, suggest_name
+from fluvial.declare.sql.options import find_column
 from fluvial.declare.sql.tokens import tokenize
 from fluvial.declare.views import SqlTable, View
 from fluvial.plan.views.database import open_database, quote_name, quote_text
@@ -66,7 +66,7 @@ def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) ->
         word = token.name.lower()
         if word in _FUNCTIONS_BY_WORD and f"(__{word})" in message and (cause := explain_outside_state(word)):
             token.location.refuse(f"view {view.name}: {word} is no column, and depends on {cause[0]}", cause[1])
-    problem, *advice = re.split(r"[.!]?\n\s*|\. (?=You might)", message.strip())
+    problem, *advice = re.split(r"[.!]?\n\s*|\. (?=You might|In order to)", message.strip())
     hint = advice[0] if advice else "correct the query, whose dialect is DuckDB's"
     rest = next((tokens[index:] for index, token in enumerate(tokens) if token.location == location), tokens)
     missing = re.search(r'(?:Referenced column|column named) "([^"]+)"', problem)
@@ -76,7 +76,7 @@ def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) ->
     elif is_unknown and (habit := match_habit(rest, QUERY_HABITS | NAME_HABITS)):
         hint = habit.hint
     elif is_unknown and error.get("candidates"):
-        hint = suggest_name(error.get("name", ""), error["candidates"].split(","))
+        hint = f"did you mean {error['candidates'].split(',')[0]}?"
         if rest[0].text.startswith('"'):
             hint += " (a text needs single quotes)"
     elif "must appear in the GROUP BY" in problem:

@@ -4,12 +4,9 @@ import re
 from collections.abc import Iterator
 from functools import cache
 
-import duckdb
-
 from fluvial.declare.sql.habits import QUERY_HABITS, find_habit
 from fluvial.declare.sql.tokens import tokenize
 from fluvial.declare.views import View, check_name
-from fluvial.plan.views.builder import measure_interval
 from fluvial.plan.views.database import MACRO_PARAMETERS
 from fluvial.plan.views.from_clause import macro_arguments
 from fluvial.plan.views.references import locate
@@ -109,35 +106,6 @@ def _check_source(part: Tree) -> Iterator[_Refusal]:
         if not is_name or set(arguments) != set(parameters):
             hint = f"write {function}({', '.join(parameters)}), with the name of a table, view or WITH query"
             yield part, f"{function}() has the wrong arguments", hint
-
-
-def check_window_sizes(view: View) -> None:
-    """Raise a `PipelineError` if ``hop`` or ``session`` would lose events. The binder must have accepted the view."""
-    for part in walk(parse_query(view.select)):
-        if part.get("type") != "TABLE_FUNCTION":
-            continue
-        sizes = {
-            name: size
-            for name, argument in macro_arguments(part["function"]).items()
-            if name in ("size", "step", "gap") and (size := _measure_constant(argument)) is not None
-        }
-        location = locate(view, part)
-        for name, size in sizes.items():
-            if size <= 0:
-                location.refuse(f"view {view.name}: the {name} is not positive", "give one such as INTERVAL 5 MINUTE")
-        # Flink and RisingWave take these in the other order, which would silently leave most events out here.
-        if "size" in sizes and sizes["size"] < sizes.get("step", 0):
-            location.refuse(
-                f"view {view.name}: the step of hop() is longer than its size",
-                "give the size first; for gaps between windows, use time_bucket and WHERE",
-            )
-
-
-def _measure_constant(expression: Tree) -> int | None:
-    try:
-        return measure_interval(expression)
-    except duckdb.Error:  # it reads a column
-        return None
 
 
 def _check_call(part: Tree) -> Iterator[_Refusal]:

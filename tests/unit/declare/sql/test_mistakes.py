@@ -33,6 +33,7 @@ def test_mistake_has_its_position_and_a_way_out(statement, advice):
     [
         "SELECT user AS a FROM (SELECT meter AS user FROM r)",
         "SELECT age(t, t) AS a FROM r",
+        "SELECT t AT TIME ZONE meter AS a FROM r",
         "SELECT if(power < 0, error('negative'), 'now()') AS a FROM r",
         "SELECT list_sort(list(power)) AS a FROM r",
         "SELECT array(SELECT power FROM r ORDER BY t) AS a",
