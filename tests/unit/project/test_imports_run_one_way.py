@@ -50,6 +50,7 @@ DATA = {
         "pipelines",
         "tables",
         "topics",
+        "views",
         "windows",
     )
 } | {"fluvial.plan.planned"}

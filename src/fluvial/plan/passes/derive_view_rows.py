@@ -1,6 +1,7 @@
 """Derives the result topics of views.
 
-the view hours      → the schema of fluvial.hours
+Input:  the view hours
+Output: the schema of fluvial.hours
 """
 
 from fluvial.plan.drafts import GraphDraft

@@ -1,6 +1,7 @@
 """Places a step on each topic that a view reads.
 
-a join of readings and meters       → steps on readings, on meters, and on fluvial.VIEW.shuffle
+Input:  a join of readings and meters
+Output: steps on readings, on meters, and on fluvial.VIEW.shuffle
 """
 
 from collections.abc import Iterator
