@@ -15,9 +15,9 @@ from fluvial.engine.layout import EVENT
 from fluvial.plan.views.database import open_database
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
-from fluvial.stream_apps.operators.views.operator import EXPRESSION_ERROR
 from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
+from fluvial.transport.dead_letters import EXPRESSION_ERROR
 from fluvial.transport.deletions import DELETED_HEADER
 from fluvial.transport.messages import PlainRecord, columns_of
 from fluvial.verify.view_reference import Row, ViewReference, compare_rows, list_rows

@@ -11,7 +11,7 @@ CASES = [
     pytest.param(
         *line.split("; --"),
         id=f"{path.stem}:{number}",
-        marks=pytest.mark.slow if number % 4 == 2 else pytest.mark.extended,
+        marks=pytest.mark.slow if number % 8 == 2 else pytest.mark.extended,
     )
     for path in sorted((Path(__file__).parent / "cases").glob("*.sql"))
     for number, line in enumerate(path.read_text().splitlines(), 1)

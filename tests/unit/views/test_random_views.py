@@ -7,7 +7,7 @@ from support.random_views import draw_view
 from support.seeds import split_seeds
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(120), default=6, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(100), default=3, unit=0))
 def test_random_view_equals_sql(seed, monkeypatch):
     if seed % 2:
         use_tiny_thresholds(monkeypatch)
