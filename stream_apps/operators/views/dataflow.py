@@ -76,7 +76,7 @@ class Dataflow:
         """Run all nodes once. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
         view = self._view
         arrived = {
-            channel: consolidate(pa.concat_tables(one.open() for one in segments))
+            channel: consolidate(pa.concat_tables(one.open(self._columns_of(channel)) for one in segments))
             for channel, segments in self.inbox.items()
             if channel not in self._mappers
         }
@@ -108,14 +108,21 @@ class Dataflow:
         refreshed.purged = self.purges.advance(self.recomputers, self.inbox)
         return refreshed
 
+    def _columns_of(self, channel: int) -> list[str] | None:
+        """Return the names of a channel's columns; None for those of the table."""
+        if channel == TABLE:
+            return None
+        node = self._view.nodes[channel]
+        return [ID, SIGN, *(node.columns if isinstance(node, Exchange) else node.inputs[0].columns)]
+
     def _multiply(self, number: int, changes: pa.Table | None, failures: list[Failure]) -> pa.Table | None:
         """Run a `Map` such as ``unnest`` over its oldest changes, until it has produced the rows of one refresh."""
         if changes is not None:
-            self.receive(number, serialize_rows(changes))
+            self.receive(number, serialize_rows(changes.select(self._columns_of(number))))
         queue = self.inbox.pop(number, [])
         outputs: list[pa.Table] = []
         while queue:
-            rows = queue[0].open()
+            rows = queue[0].open(self._columns_of(number))
             row_bytes = measure_rows(rows) // len(rows)
             most_rows = count_portion_rows(row_bytes)
             if 2 * sum(map(len, outputs)) > most_rows:

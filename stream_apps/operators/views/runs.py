@@ -28,6 +28,7 @@ class Page:
     def __init__(self, segment: Segment, rows: pa.Table) -> None:
         keys = keys_of(rows)
         self.segment = segment
+        self._names = rows.schema.names
         self.rows = len(rows)
         self.value_bytes = measure_rows(rows)
         self.removals = int((numbers_of(rows, SIGN) == REMOVED).sum())
@@ -36,6 +37,10 @@ class Page:
         self.least_position = int(keys[1].min())
         self.greatest_position = int(keys[1].max())
         self.slots = find_slots(keys[1], keys[1])
+
+    def open(self) -> pa.Table:
+        """Return its rows."""
+        return self.segment.open(self._names)
 
     def overlaps(self, keys: KeyRange) -> bool:
         """Return whether it may have keys of a range."""
@@ -81,7 +86,7 @@ def divide_keys(pages: Sequence[Page], part_bytes: int, keys: KeyRange = (None, 
         if count := page.segment.size_bytes * samples_per_part // part_bytes:
             # Pages with similar keys are sampled at different places.
             rows = ((np.arange(count) + (number + 0.5) / len(pages)) * page.rows / count).astype(np.int64)
-            samples += zip(*(part[rows].tolist() for part in keys_of(page.segment.open())), strict=True)
+            samples += zip(*(part[rows].tolist() for part in keys_of(page.open())), strict=True)
     inside = [key for key in sorted(samples) if (begin is None or key > begin) and (end is None or key < end)]
     return list(pairwise([begin, *inside[samples_per_part::samples_per_part], end]))
 
@@ -91,7 +96,7 @@ def merge_range(pages: Sequence[Page], keys: KeyRange, empty: pa.Table) -> pa.Ta
     parts = [empty]
     pages = [page for page in pages if page.overlaps(keys)]
     for page in pages:
-        rows = page.segment.open()
+        rows = page.open()
         begin = _find_key(rows, keys[0], 0)
         end = _find_key(rows, keys[1], len(rows))
         # A slice keeps the file mapped, with more memory than the slice has. That adds up over many pages.

@@ -65,9 +65,13 @@ class Segment(Immutable):
         """Return its part of a checkpoint."""
         return np.frombuffer(self.read(), np.uint8) if self.is_small else self
 
-    def open(self) -> pa.Table:
-        """Return its rows. Only the pages that are used are read, and they count as memory until the rows are dropped."""
-        return deserialize_rows(self.read())
+    def open(self, names: list[str] | None = None) -> pa.Table:
+        """Return its rows, without copying them.
+
+        ``names`` replace the stored ones: an edit that keeps a view's digest, such as an unread column, renumbers its columns.
+        """
+        rows = deserialize_rows(self.read())
+        return rows if names is None or names == rows.schema.names else rows.rename_columns(names)
 
     def read(self) -> pa.Buffer:
         if isinstance(self._content, Path):

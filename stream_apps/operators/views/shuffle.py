@@ -36,6 +36,8 @@ def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterat
     """Yield the records for some changes. Without a key, all go to partition 0."""
     targets = hash_rows(changes, exchange.key) % partitions
     changes = changes.select([ID, SIGN, *exchange.columns]).combine_chunks()
+    # Workers with the same digest must send the same bytes, but may have numbered the columns differently.
+    changes = changes.rename_columns([""] * changes.num_columns)
     for partition in np.flatnonzero(np.bincount(targets)).tolist():
         numbers = np.flatnonzero(targets == partition)
         for first in range(0, len(numbers), ROWS_PER_STREAM):

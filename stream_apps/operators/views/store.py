@@ -164,7 +164,7 @@ class Store:
         runs: dict[int, list[Page]] = {}
         for run, number in sorted(tuple(map(int, name.split("."))) for name in arrays if name != "merge"):
             segment = Segment.of_state(self._workspace, arrays[f"{run}.{number}"])
-            runs.setdefault(run, []).append(Page(segment, segment.open()))
+            runs.setdefault(run, []).append(Page(segment, segment.open(self.schema.names)))
         self._runs = [Run(pages) for pages in runs.values()]
         self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
 
@@ -184,7 +184,7 @@ class Store:
                 (nearby.lasts >= page.least_position) & (nearby.firsts <= page.greatest_position)
             )
             if len(numbers):
-                rows = page.segment.open()
+                rows = page.open()
                 begins, ends = regions[numbers].locate(keys_of(rows))
                 if (has_rows := ends > begins).any():
                     yield rows, numbers[has_rows], begins[has_rows], ends[has_rows]
