@@ -1,7 +1,9 @@
 """`fluvial plan`, `apply`, `erase` and `audit` with views."""
 
 import json
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
@@ -277,3 +279,27 @@ def test_the_audit_of_a_pipeline_ignores_the_marks_of_views(cluster_settings, tm
         shop.sell(SALES)
         shop.run("erase", "--key", "buyer=adelheid", "--yes")
         assert "all equal; 2 rows of views are equal" in shop.run("audit", "--recompute")
+
+
+@pytest.mark.extended
+def test_views_are_rebuilt_erased_and_audited_while_events_arrive(shop):
+    is_over = threading.Event()
+
+    def keep_selling() -> None:
+        while not is_over.wait(0.3):
+            shop.sell([("b", "tea", 1), ("d", "tea", 1)])
+
+    with shop.views.commands.started("run"), ThreadPoolExecutor(1) as pool:
+        selling = pool.submit(keep_selling)
+        try:
+            until(lambda: ("tea", 5) not in shop.rows("items"), 120)
+            shop.run("apply", "--rebuild", "items")
+            shop.run("erase", "--key", "buyer=adelheid", "--yes")
+            assert shop.rows("items", "item") == [("tea",), (None,)]
+            shop.views.session.execute("DELETE FROM items WHERE item = '(null)'")
+            output = shop.run("audit", "--recompute", "--wait", "120", code=1)
+        finally:
+            is_over.set()
+        selling.result()
+    assert "missing: item=null total=8" in output
+    assert "Problems found: 0 in the ledger, 1 in the views" in output

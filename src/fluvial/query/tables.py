@@ -52,6 +52,14 @@ def describe_tables(session: Any, keyspace: str) -> list[QueryTable]:
     return sorted((t for t in found if t is not None), key=lambda t: t.name)
 
 
+def stored_layouts(session: Any, keyspace: str) -> dict[str, ViewLayout]:
+    """Return the layouts of the tables of views by name, also of those that are no longer declared."""
+    described = session.cluster.metadata.keyspaces.get(keyspace)
+    tables = described.tables if described else {}
+    layouts = {name: ViewLayout.from_comment(table.options.get("comment") or "") for name, table in tables.items()}
+    return {name: layout for name, layout in layouts.items() if layout is not None}
+
+
 def describe_table(session: Any, keyspace: str, name: str) -> QueryTable:
     """Return one table.
 

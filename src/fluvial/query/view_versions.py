@@ -17,14 +17,6 @@ VERSION = "fluvial_version"
 PAGE_ROWS = 5_000
 
 
-def stored_layouts(session: Any, keyspace: str) -> dict[str, ViewLayout]:
-    """Return the layouts of the tables of views by name, also of those that are no longer declared."""
-    described = session.cluster.metadata.keyspaces.get(keyspace)
-    tables = described.tables if described else {}
-    layouts = {name: ViewLayout.from_comment(table.options.get("comment") or "") for name, table in tables.items()}
-    return {name: layout for name, layout in layouts.items() if layout is not None}
-
-
 def scan_versions(session: Any, keyspace: str, layout: ViewLayout, columns: Iterable[str] = ()) -> Iterator[pa.Table]:
     """Yield the primary key, some other cells and the `VERSION` of all rows, in parts that are not empty. Blocking.
 

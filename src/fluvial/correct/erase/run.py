@@ -39,7 +39,6 @@ from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.query import describe_tables
 from fluvial.query.tables import CATALOGUE, no_answer
-from fluvial.query.view_versions import stored_layouts
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
@@ -302,10 +301,9 @@ class Erasure:
         lifetimes = table_lifetimes(self._catalog.pipelines, self._settings.sink)
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             tables = SubjectTables(session, self._subject, self._catalog.pipelines)
-            view_tables = stored_layouts(session, cassandra.keyspace)
-            self._has_views |= bool(view_tables)
             for table in describe_tables(session, cassandra.keyspace):
-                if table.name in view_tables:
+                if table.layout is not None:
+                    self._has_views = True
                     continue
                 report(ProgressStep("tables", table.name))
                 try:

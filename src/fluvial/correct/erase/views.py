@@ -24,7 +24,8 @@ from fluvial.log.sources import TopicSource
 from fluvial.log.versions import version_of
 from fluvial.plan.graph import Catalog
 from fluvial.plan.views.planned import PlannedView
-from fluvial.query.view_versions import VERSION, stored_layouts
+from fluvial.query.tables import stored_layouts
+from fluvial.query.view_versions import VERSION
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.views.marks import ErasureMark, read_erasure_marks
 from fluvial.transport.deployment import read_deployment
@@ -61,18 +62,18 @@ class ViewErasure:
         field = self._subject.field
         self._bounds = bounds
         for view in self._catalog.views:
-            for table, topic in view.table_topics.items():
+            for name, topic in view.table_topics.items():
                 # Views keep the rows of records that Kafka has deleted.
                 has_lost_records = any(first for first, _ in bounds.get(topic, {}).values())
                 if topic not in topics_with_id and not has_lost_records:
                     continue
-                if field not in view.fields_of(table):
-                    place = f"view {view.name}, which has rows of {table} without their {field}"
+                if field not in view.fields_of(name):
+                    place = f"view {view.name}, which has rows of {name} without their {field}"
                     self._unreached.append(Remaining(place, f"`fluvial apply --rebuild {view.name}`"))
                     continue
                 self._marked[view].append(topic)
                 if has_lost_records:
-                    yield Found(f"{table} in the state of {view.name}", "partitions to search", len(bounds[topic]))
+                    yield Found(f"{name} in the state of {view.name}", "partitions to search", len(bounds[topic]))
         with self._connect() as session:
             tables = self._open_tables(session)
             self._choose_awaited(tables.keys())

@@ -17,8 +17,8 @@ from fluvial.log.versions import generation_of
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import describe_tables
-from fluvial.query.tables import no_answer
-from fluvial.query.view_versions import VERSION, scan_versions, stored_layouts
+from fluvial.query.tables import no_answer, stored_layouts
+from fluvial.query.view_versions import VERSION, scan_versions
 
 # The start of the year 9999.
 LATEST_MS = 253_370_764_800_000

@@ -103,7 +103,11 @@ class PlannedView:
     def needs_keys_together(self, table_name: str) -> bool:
         """Return whether its rows are wrong if a record key of a table has records in several partitions."""
         own = [node for node in self.nodes if isinstance(node, Recompute) and node.traits.place == table_name]
-        return bool(self.tables[table_name].primary_key) or any(node.traits.partitioning for node in own)
+        return bool(self.tables[table_name].primary_key) or any(
+            one.traits.partitioning and set(one.traits.partitioning) <= set(access.scope)
+            for node in own
+            for one, access in zip(node.inputs, node.accesses, strict=True)
+        )
 
     def fields_of(self, table_name: str) -> list[str]:
         """Return the columns of a table that it reads, or needs in order to tell rows apart and to erase them."""

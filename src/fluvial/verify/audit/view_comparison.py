@@ -105,7 +105,7 @@ class ViewComparison:
                 sides[group][side].append(values)
         for group in sorted(sides):
             for pair in zip_longest(*sides[group]):
-                expected, actual = (row and dict(zip(self._values, row, strict=True)) for row in pair)
+                expected, actual = (dict(zip(self._values, row, strict=True)) if row else None for row in pair)
                 yield ViewDifference(group, expected, actual)
 
     def _run(self, statement: str) -> list[Any]:

@@ -26,7 +26,8 @@ from fluvial.log.sources import TopicSource
 from fluvial.plan.graph import Catalog
 from fluvial.plan.views.database import open_database
 from fluvial.plan.views.planned import PlannedView
-from fluvial.query.view_versions import scan_versions, stored_layouts
+from fluvial.query.tables import stored_layouts
+from fluvial.query.view_versions import scan_versions
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic

@@ -17,6 +17,7 @@ from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
+from fluvial.query.tables import stored_layouts
 from fluvial.settings import Settings
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
@@ -53,6 +54,9 @@ class RowSampler:
         Return None if no row there can tell. The greater share of two samples counts: the oldest rows show that a table was
         emptied, even if all open windows have been written again since; the newest ones that it was restored from a backup.
         """
+        layout = self.pipeline.layout if isinstance(self.pipeline, PlannedView) else None
+        if layout != stored_layouts(self.session, self.settings.cassandra.keyspace).get(self.pipeline.name):
+            return None  # the table is that of another declaration
         begins = {first, max(first, committed - SAMPLE_RECORDS)} if first < committed else set()
         shares = [self._sample(partition, begin, min(begin + SAMPLE_RECORDS, committed)) for begin in sorted(begins)]
         return max((share for share in shares if share is not None), default=None)
