@@ -182,20 +182,25 @@ def test_columns_of_a_table_change_unless_its_records_become_unreadable(shop):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])
-def test_a_lost_table_and_added_partitions_are_noticed(shop):
+def test_another_record_key_a_lost_table_and_added_partitions_are_noticed(shop):
+    by_time = "SELECT event_time, count(*) FROM sales GROUP BY ALL"
+    shop.declare(TABLES.replace("key = 'buyer'", "key = 'event_time'"), times=by_time)
+    assert "not in the partitions of the new key" in shop.run("apply", "--yes", code=1)
+    shop.declare(items=ITEMS, days=DAYS)
+
     shop.views.session.execute("TRUNCATE days")
     assert "lacks rows that were written" in shop.plan()["days"]["reasons"][0]
     admin = admin_client(shop.views.settings.kafka)
     admin.create_partitions([NewPartitions(shop.topic("sales"), 5)])[shop.topic("sales")].result(30)
     plan = until(lambda: "items" in (changes := shop.plan()) and changes, 60)
     assert not plan["items"]["needs"]
-    assert "without `key`" in plan["days"]["needs"][0]
+    assert "key column allows null" in plan["days"]["needs"][0]
 
     shop.sell(SALES)
     shop.run("apply", "--incomplete", "--yes")
     assert shop.views.differences().keys() == {"days"}
     assert "events in several partitions, so rows of days" in shop.run("audit", code=1)
-    shop.declare(TABLES.replace("key = 'buyer', ", ""), items=ITEMS, days=DAYS)
+    shop.declare(TABLES.replace("buyer VARCHAR NOT NULL", "buyer VARCHAR"), items=ITEMS, days=DAYS)
     shop.run("apply", "--yes")
     assert shop.views.differences() == {}
 

@@ -12,6 +12,7 @@ from fluvial.testing.memory import Deployment, MemoryWorker
 from fluvial.transport.publisher import ProducerRecord
 
 ERASED = "erased-person"
+NOON_MS = 1_711_800_000_000
 TABLES = """
 CREATE TABLE visits (person VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, page VARCHAR)
 WITH (key = 'person', time = 'event_time', identity = 'person, event_time');
@@ -19,7 +20,7 @@ CREATE TABLE pages (page VARCHAR PRIMARY KEY, person VARCHAR, removed BOOLEAN NO
 """
 PEOPLE = [ERASED, *(f"anyone-{number}" for number in range(30))]
 RECORDS = {
-    "visits": [{"person": person, "event_time": 1000 * n, "page": f"p{n}"} for person in PEOPLE for n in range(4)],
+    "visits": [{"person": person, "event_time": NOON_MS + n, "page": f"p{n}"} for person in PEOPLE for n in range(4)],
     "pages": [
         {"page": "p1", "person": ERASED, "removed": False},
         {"page": "p2", "person": ERASED, "removed": True},
@@ -97,7 +98,7 @@ def test_rows_and_checkpoints_lose_the_id(select, monkeypatch):
 def test_only_events_before_the_mark_are_erased():
     worker = start(f"SELECT page FROM visits WHERE person = '{ERASED}'")
     worker.mark(ErasureMark.of("person", [ERASED]).as_record)
-    worker.publish_events("visits", [{"person": ERASED, "event_time": 0, "page": "later"}])
+    worker.publish_events("visits", [{"person": ERASED, "event_time": NOON_MS, "page": "later"}])
     assert worker.run().rows == [{"page": "later"}]
 
 

@@ -92,7 +92,7 @@ class _ChangePlanner:
 
     def plan(self) -> ChangePlan:
         """Return the plan."""
-        changes = [*self._plan_copies(), *find_altered_tables(self._sources)]
+        changes = [*self._plan_copies(), *find_altered_tables(self._sources, self._options)]
         self._find_lost_stores()
         self._find_changed_declarations()
         reasons = self._extend_reasons()

@@ -24,8 +24,8 @@ _ALL_RECORDS = (
     "an archive of these records (--archive), or another name, which keeps the old table. --incomplete accepts the loss"
 )
 _KEYS_TOGETHER = (
-    "a new table into which you publish the records again, or a table of events without `key`, which workers repartition. "
-    "--incomplete accepts the loss"
+    "a new table into which you publish the records again, or a table of events whose key column allows null, "
+    "so that workers repartition it. --incomplete accepts the loss"
 )
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and types can only be widened. "
@@ -155,7 +155,7 @@ class ViewPlanner:
                 yield f"correct rows of the keys of {name} that move to other partitions: each partition computes its own"
 
 
-def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
+def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[Change]:
     """Yield a change for each table whose schema is not the registered one. `CopyPlanner` compares the external ones."""
     for table in sources.catalog.tables.values():
         schema = sources.catalog.schema_of(table.topic)
@@ -166,17 +166,24 @@ def find_altered_tables(sources: PlanSources) -> Iterator[Change]:
             yield Change(table.name, "add", 0, effects=(f"create the topic {table.topic}",))
             continue
         registered, is_compatible = comparison
-        before = _describe_columns(registered)
-        after = _describe_columns(schema)
+        before = _describe_table(registered)
+        after = _describe_table(schema)
         reasons = (
             ["its options, or the order of its columns, have changed"]
             if before == after
             else describe_changes(before, after)
         )
+        losses = []
+        if before["record key"] != after["record key"] and any(sources.deployed.log(table.topic).end_offsets):
+            views = sources.catalog.plans()[table.topic].keyed_views
+            losses = [
+                f"correct rows of {view.name}: the existing records are not in the partitions of the new key"
+                for view in views
+            ]
+        needs = [] if is_compatible else [_READABLE_RECORDS]
+        needs += [_KEYS_TOGETHER] if losses and not options.incomplete else []
         effect = "register its new schema; gateways and other producers use it after a restart"
-        yield Change(
-            table.name, "alter", 0, tuple(reasons), (effect,), needs=() if is_compatible else (_READABLE_RECORDS,)
-        )
+        yield Change(table.name, "alter", 0, tuple(reasons), (effect,), losses=tuple(losses), needs=tuple(needs))
 
 
 def find_abandoned_topics(sources: PlanSources, changed: Collection[str]) -> list[str]:
@@ -186,9 +193,10 @@ def find_abandoned_topics(sources: PlanSources, changed: Collection[str]) -> lis
     return sorted(topics - sources.catalog.plans().keys())
 
 
-def _describe_columns(schema: Mapping[str, Any]) -> dict[str, str]:
-    not_null = schema.get(SQL_TABLE, {}).get("not_null", ())
-    return {
+def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
+    rules = schema.get(SQL_TABLE, {})
+    not_null = rules.get("not_null", ())
+    return {"record key": f"({', '.join(rules.get('record_key', ()))})"} | {
         f"column {field['name']}": field[SQL_TYPE] + (" NOT NULL" if field["name"] in not_null else "")
         for field in schema["fields"]
         if SQL_TYPE in field

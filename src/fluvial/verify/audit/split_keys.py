@@ -146,9 +146,7 @@ class SplitTopic:
         if latest:
             steps += f". To correct {latest}, run `fluvial apply --rebuild …` after retention has deleted the misplaced events"
         if views := ", ".join(split.pipeline for split in self.pipelines if split.is_view):
-            steps += (
-                f". To correct {views}, publish the records to a new table, or declare a table of events without `key`"
-            )
+            steps += f". To correct {views}, publish the records to a new table, or let the key of a table of events allow null"
         return (
             f"let all producers use {self.key_field} as the record key and partitioner=murmur2_random (the default of Java "
             f"clients){steps}. If you cannot change the producers, declare "
