@@ -28,7 +28,7 @@ from fluvial.transport.messages import PlainRecord, columns_of
 
 # What one of four partitions gets between two refreshes, at 2,000 changes per second. Late events come singly.
 CHANGES_PER_REFRESH = 500
-REFRESHES = 40
+REFRESHES = 25
 THREADS = 2
 
 

@@ -4,6 +4,7 @@ import asyncio
 import json
 import sys
 import time
+import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -95,7 +96,9 @@ class _View:
 def _deploy(bench: Bench, log: Log) -> Iterator[_View]:
     path = bench.log("views").with_suffix(".sql")
     path.write_text(log.workload.declarations)
-    with new_deployment(bench, "views", worker={"declarations": str(path), "shipped": False}) as deployment:
+    # The registry keeps the schemas of deleted topics.
+    name = f"views-{zlib.crc32(path.read_bytes()):x}"
+    with new_deployment(bench, name, worker={"declarations": str(path), "shipped": False}) as deployment:
         compile_kernels(bench, deployment, "views")
         cassandra = deployment.settings.cassandra
         with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
