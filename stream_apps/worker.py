@@ -372,7 +372,8 @@ class Worker:
             if state.broken or self.app.failure is not None:
                 return
             now = state.flushed_at = self._clients.clock()
-            output = await self._in_thread(lambda: self._encode(stage, stage.flush(Flush(FlushReason.TIMER, now))))
+            request = Flush(FlushReason.TIMER, now, self._clients.is_simulated)
+            output = await self._in_thread(lambda: self._encode(stage, stage.flush(request)))
             if deliveries := await publish_output(output, await self._ensure_publisher()):
                 start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
             self._wake_corrections(stage)

@@ -23,6 +23,8 @@ class Flush:
 
     reason: FlushReason
     now: float = 0.0
+    #: Then no measured time may decide what is due, or a seed would not repeat its run.
+    is_simulated: bool = False
 
 
 @dataclass(frozen=True, slots=True)

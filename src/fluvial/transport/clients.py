@@ -21,6 +21,7 @@ class Clients:
     cpu_clock: Callable[[], float] = time.thread_time
     rng: random.Random = random.SystemRandom()  # noqa: RUF009 -- it has no state
     read_segments: Callable[[Mapping[int, tuple[int, int | None]]], Iterator[Any]] | None = None
+    is_simulated: bool = False
 
 
 DEFAULT_CLIENTS = Clients()

@@ -51,8 +51,6 @@ RECORD_OVERHEAD_BYTES = 32
 # So an expensive view is refreshed less often, and leaves the threads to the others.
 BUSY_SHARE = 0.1
 IDLE_SHARE = 0.5
-# So much of each refresh does not count, so that the timing of cheap views does not depend on the machine.
-FREE_SECONDS = 0.05
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
@@ -216,7 +214,7 @@ class ViewOperator(Operator):
             return
         if request.reason is FlushReason.TIMER:
             share = BUSY_SHARE if self._unrefreshed_bytes else IDLE_SHARE
-            if request.now < self._marked_at + (self._statement_seconds - FREE_SECONDS) / share:
+            if request.now < self._marked_at + self._statement_seconds / share and not request.is_simulated:
                 return
             self._marked_at = request.now
             # While a mark is on its way, it is not known how expensive that refresh will be.

@@ -212,7 +212,7 @@ class Recomputer:
     def _fold_total(self, group: Regions, part_rows: int, failures: list[Failure]) -> pa.Table:
         """Compute a large group anew, by adding one part of its rows after the other."""
         previous = self._output.empty
-        results = []
+        results: list[pa.Table] = []
         for rows in self.stores[0].read_in_parts(group, part_rows):
             try:
                 total = self._workspace.run(self._query, [rows, previous], self._types)

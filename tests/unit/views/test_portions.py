@@ -9,7 +9,7 @@ from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.workspace import Workspace
 from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql, shared_workspace
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.extended
 PORTION = 40
 READINGS = [{"meter": "a", "t": START + timedelta(minutes=n), "n": n, "site": "x" * 1_000} for n in range(300)]
 ORDERS = [{"id": n, "version": 0, "meter": "a", "weight": float(n)} for n in range(400)]
