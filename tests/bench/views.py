@@ -127,7 +127,8 @@ def measure_changes(bench: Bench) -> Result:
         changing = view.catch_up(changes)
         result = _as_result(changing, changes, f"target: 50,000 /s; {view.check()}")
     figures = {
-        f"seconds to take over {rows:,} rows": changing.start_seconds - loading.start_seconds,
+        f"seconds to start and take over {rows:,} rows": changing.start_seconds,
+        "seconds to start without any": loading.start_seconds,
         "new rows/s before": rows / (loading.seconds - loading.start_seconds),
         "peak MB before": loading.peak_mb,
     }
