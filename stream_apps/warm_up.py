@@ -57,6 +57,8 @@ CREATE MATERIALIZED VIEW gaps AS
 SELECT id, label, [label] AS labels, median(gap) AS typical, [median(gap)] AS listed
 FROM (SELECT *, epoch(event_time - lag(event_time) OVER (PARTITION BY id ORDER BY event_time)) AS gap FROM samples)
 GROUP BY id, label;
+CREATE MATERIALIZED VIEW counts AS
+SELECT id, date_trunc('minute', event_time) AS minute, count(*) AS events FROM samples GROUP BY ALL;
 """
 
 
@@ -214,11 +216,10 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
     decoder = Decoder(schema, StaticSchemas({1: schema}))
     stage = PartitionStage(plan, 0, decoder, limit=limit, max_ahead_ms=0, settings=settings)
     stage.process(_records(plan, schema))
-    [mark] = stage.flush(Flush(FlushReason.END_OF_RUN)).marks
-    record = PlainRecord(stage.next_offset, 0, mark.key, None, tuple(mark.headers))
-    encode_output(
-        stage.process(columns_of(plan.topic, 0, [record], record.offset + 1)), plan, _sample_writers(catalog), {}
-    )
+    for mark in stage.flush(Flush(FlushReason.END_OF_RUN)).marks:
+        record = PlainRecord(stage.next_offset, 0, mark.key, None, tuple(mark.headers))
+        output = stage.process(columns_of(plan.topic, 0, [record], record.offset + 1))
+        encode_output(output, plan, _sample_writers(catalog), {})
 
 
 def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:

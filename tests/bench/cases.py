@@ -332,6 +332,7 @@ JSON_TOPICS = {
 
 VIEWS = {
     "view-median": Case(views.measure_backfill, "views"),
+    "view-compiled": Case(views.measure_against_pipeline, "views"),
     "view-changing": Case(views.measure_changes, "views"),
     "view-live-minute": Case(partial(views.measure_live, "live-minute", 5_000, 25), "views"),
     "view-live-hour": Case(partial(views.measure_live, "live-hour", 5_000, 25), "views"),

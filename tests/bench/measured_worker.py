@@ -1,6 +1,7 @@
 """Fluvial's worker with one pipeline, measured: ``measured_worker.py SETTINGS TOPIC TABLE PIPELINE PARTITIONS``.
 
-It prints the number of records whose results have been acknowledged by Kafka.
+It prints the number of records whose results have been acknowledged by Kafka. With only ``SETTINGS PARTITIONS``, it runs the
+declarations of the settings.
 """
 
 import asyncio
@@ -15,14 +16,16 @@ from fluvial.avro.registry import Registry
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings
+from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.worker import Worker
 
 EVERY_SECONDS = 0.01
 
 
-async def main(settings: Settings, topic: str, table: str, pipeline: str, partitions: int) -> None:
+async def main(settings: Settings, pipeline_arguments: list[str], partitions: int) -> None:
     """Run the worker until it is killed."""
-    worker = build_worker(settings, catalog_of(topic, table, pipeline), Registry(settings.registry))
+    catalog = catalog_of(*pipeline_arguments) if pipeline_arguments else load_catalog(settings)
+    worker = build_worker(settings, catalog, Registry(settings.registry))
     _hold_until_assigned(worker, partitions)
     running = asyncio.create_task(run_apps([worker.app]))
     printed = 0
@@ -57,4 +60,4 @@ def _hold_until_assigned(worker: Worker, partitions: int) -> None:
 
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO)
-    asyncio.run(main(Settings.model_validate_json(sys.argv[1]), *sys.argv[2:5], int(sys.argv[5])))
+    asyncio.run(main(Settings.model_validate_json(sys.argv[1]), sys.argv[2:-1], int(sys.argv[-1])))

@@ -39,6 +39,11 @@ _LIVE = """SELECT meter, time_bucket(INTERVAL 1 {}, event_time) AS started, {}(p
     FROM readings GROUP BY ALL"""
 WORKLOADS: Mapping[str, Workload] = {
     "median": Workload("readings", _MEDIAN),
+    "compiled": Workload(
+        "readings",
+        """SELECT meter, time_bucket(INTERVAL 1 MINUTE, event_time) AS minute, count(*) AS events, sum(power) AS total,
+        avg(power) AS mean, min(power) AS least, max(power) AS most FROM readings GROUP BY ALL""",
+    ),
     "late": Workload("readings", _MEDIAN, is_late=True),
     "changing": Workload(
         "orders", "SELECT shop, count(*) AS orders, sum(amount) AS total, max(amount) AS most FROM orders GROUP BY ALL"

@@ -15,9 +15,9 @@ from fluvial.plan.views.database import open_database
 from fluvial.plan.views.nodes import ID, SHUFFLE, SIGN
 from fluvial.plan.views.planner import plan_view
 from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
+from fluvial.stream_apps.operators.views.packing import open_table
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import cut_pieces
-from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.stream_apps.operators.views.workspace import Workspace, carrier_type
 from fluvial.verify.view_reference import ViewReference, compare_rows, list_rows
 
@@ -65,6 +65,8 @@ TINY_THRESHOLDS = {
     "portions.ROWS_PER_REFRESH": 15,
     "portions.MOST_DIRTY_REGIONS": 10,
     "store.MERGE_STEP_BYTES": 2_000,
+    "packing.SEALED_BYTES": 1_000,
+    "packing.WAITING_BYTES": 800,
     "recomputing.READS_PER_CHANGE": 1,
     "segments.MOST_BYTES_IN_MEMORY": 1_500,
     "shuffle.PIECE_BYTES": 900,
@@ -145,7 +147,7 @@ class Partitions:
         places = [(place, partition) for place in view.topics for partition in range(PARTITIONS)]
         self.flows = {place: Dataflow(view, *place, shared_workspace()) for place in places}
         self._tables = {
-            (name, partition): StoredTable(view.tables[name], view.fields_of(name), shared_workspace(), partition)
+            (name, partition): open_table(view, name, shared_workspace(), partition)
             for name, partition in places
             if name != SHUFFLE
         }

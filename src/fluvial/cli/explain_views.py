@@ -53,8 +53,10 @@ def format_view(view: dict[str, Any]) -> list[str]:
     """Return the lines for what `describe_view` has returned."""
     primary_key = ", ".join([f"({', '.join(view['partition_key'])})", *view["clustering"]])
     stored = [f"every row of {table} ({', '.join(columns)})" for table, columns in view["stored_columns"].items()]
-    if view["stored_steps"]:
-        stored.append(f"the input and output of step {', '.join(map(str, view['stored_steps']))}")
+    compiled = [step["step"] for step in view["steps"] if step["strategy"] == "compiled"]
+    stored += [f"the output of step {number}" for number in compiled]
+    if others := [number for number in view["stored_steps"] if number not in compiled]:
+        stored.append(f"the input and output of step {', '.join(map(str, others))}")
     facts = {
         "columns": [", ".join(view["columns"])],
         "includes": [", ".join(view["includes"])] if view["includes"] else [],

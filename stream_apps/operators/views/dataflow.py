@@ -5,14 +5,16 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 
 from fluvial.engine.snapshots import State, part_of, with_prefix
-from fluvial.plan.views.nodes import ID, SIGN, Exchange, Map, Node, Recompute, Scan
+from fluvial.plan.views.nodes import ID, SIGN, Exchange, Fold, Map, Node, Recompute, Scan
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.changes import Failure, consolidate, measure_rows, numbers_of, with_columns
 from fluvial.stream_apps.operators.views.erasure import Purges
+from fluvial.stream_apps.operators.views.folding import Folder
 from fluvial.stream_apps.operators.views.hashing import mix
 from fluvial.stream_apps.operators.views.mapping import Mapper
+from fluvial.stream_apps.operators.views.packing import can_wait
 from fluvial.stream_apps.operators.views.portions import count_portion_rows
 from fluvial.stream_apps.operators.views.recomputing import Recomputer
 from fluvial.stream_apps.operators.views.segments import Segment, serialize_rows
@@ -50,7 +52,7 @@ class Dataflow:
             number: Mapper(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
         }
         self.recomputers = {
-            number: Recomputer(node, view.types, workspace, partition)
+            number: (Folder if isinstance(node, Fold) else Recomputer)(node, view.types, workspace, partition)
             for number, node in own.items()
             if isinstance(node, Recompute)
         }
@@ -75,6 +77,9 @@ class Dataflow:
     def refresh(self, *, is_backlog: bool) -> Refreshed:
         """Run all nodes once. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
         view = self._view
+        packs = self.inbox.get(TABLE) if is_backlog and view.fold_of(self._place) else None
+        if packs and can_wait(pa.concat_tables(one.open() for one in packs)):
+            return Refreshed()
         arrived = {
             channel: consolidate(pa.concat_tables(one.open(self._columns_of(channel)) for one in segments))
             for channel, segments in self.inbox.items()
@@ -93,6 +98,8 @@ class Dataflow:
                 changes = self.recomputers[number].refresh(inputs, refreshed.failures, is_backlog=is_backlog)
             elif isinstance(node, Exchange):
                 changes = arrived.get(number)
+            elif isinstance(node, Scan) and view.fold_of(node.table):
+                changes = arrived.get(TABLE)
             elif isinstance(node, Scan):
                 changes = _rename(arrived[TABLE], list(node.fields.values()), list(node.fields)) if arrived else None
             elif isinstance(node, Map) and node.multiplies:

@@ -14,7 +14,6 @@ from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import Exchange, Node, Scan
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.operators.views.changes import take_rows
 from fluvial.stream_apps.operators.views.marks import ErasureMark
 from fluvial.stream_apps.operators.views.recomputing import Recomputer
 from fluvial.stream_apps.operators.views.tables import StoredTable
@@ -22,8 +21,7 @@ from fluvial.stream_apps.operators.views.tables import StoredTable
 
 def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table:
     """Remove the rows of a mark from a table that stores its column, and return the changes."""
-    parts = [take_rows(rows, mark.matches(rows[mark.column].combine_chunks())) for rows in table.store.scan()]
-    changes = table.remove(pa.concat_tables([table.store.empty, *parts]))
+    changes = table.remove(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
     table.store.purge()
     return changes
 

@@ -35,7 +35,7 @@ def hash_rows(rows: pa.Table, columns: Iterable[str], seed: int = 0) -> I64:
     """Return a hash of each row's values in some columns; without columns, the seed. Null equals null."""
     hashes = np.full(len(rows), seed, np.int64)
     for column in columns if len(rows) else ():
-        hashes = mix(hashes, _hash_values(_as_array(rows[column]), seed))
+        hashes = mix(hashes, _hash_values(as_array(rows[column]), seed))
     return hashes
 
 
@@ -43,7 +43,7 @@ def positions_of(rows: pa.Table, access: Access) -> I64:
     """Return numbers that never descend in the order of an access. Those of times are microseconds."""
     if access.position is None:
         return np.zeros(len(rows), np.int64)
-    values = _as_array(rows[access.position])
+    values = as_array(rows[access.position])
     if pa.types.is_date32(values.type):
         positions = np.clip(_as_integers(values), -(LAST // _DAY_US), LAST // _DAY_US) * _DAY_US
     elif pa.types.is_timestamp(values.type):
@@ -57,7 +57,8 @@ def positions_of(rows: pa.Table, access: Access) -> I64:
     return _with_nulls(values, positions, -LAST if access.has_nulls_first else LAST)
 
 
-def _as_array(column: pa.ChunkedArray) -> pa.Array:
+def as_array(column: pa.ChunkedArray) -> pa.Array:
+    """Return a column in one piece, without a copy if it is."""
     return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
 
 

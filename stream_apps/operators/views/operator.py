@@ -36,10 +36,10 @@ from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.operators.views.erasure import erase_rows
 from fluvial.stream_apps.operators.views.marks import ErasureMark, mark_record, read_erasure_marks
+from fluvial.stream_apps.operators.views.packing import open_table
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
 from fluvial.stream_apps.operators.views.store import Store
-from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.stream_apps.operators.views.workspace import open_workspace
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, DeadLetter, report_left_out_row
 from fluvial.transport.record_batches import null_value_longs
@@ -73,7 +73,7 @@ class ViewOperator(Operator):
         self._workspace = workspace
         self._table = None
         if step.place != SHUFFLE:
-            self._table = StoredTable(view.tables[step.place], view.fields_of(step.place), workspace, context.partition)
+            self._table = open_table(view, step.place, workspace, context.partition)
         self._receiver = Receiver()
         self._mark_header = f"fluvial-refresh.{view.name}"
         self._unrefreshed_bytes = 0
@@ -104,7 +104,8 @@ class ViewOperator(Operator):
 
     def _process(self, flow: Flow) -> None:
         batch = flow.batch
-        record_rows = np.searchsorted(flow.records.offset, batch.offset)
+        is_whole = len(batch) == len(flow.records)
+        record_rows = np.arange(len(batch)) if is_whole else np.searchsorted(flow.records.offset, batch.offset)
         generations = null_value_longs(flow.records, self._mark_header)
         marks = np.flatnonzero((generations.valid & (generations.values == self._context.generation))[record_rows])
         erasures = read_erasure_marks(flow.records, record_rows[(batch.kind != EVENT) & (batch.tick == EARLIEST_MS)])
@@ -154,7 +155,7 @@ class ViewOperator(Operator):
         changes = self._table.apply(events_to_arrow(table, batch.events, rows, self._table.schema), batch.offset[rows])
         if len(changes):
             self.dataflow.receive(TABLE, serialize_rows(changes))
-        return 0 if table.primary_key else len(rows) - len(changes)
+        return 0 if table.primary_key else len(rows) - self._table.count_rows(changes)
 
     def _erase(self, mark: ErasureMark) -> None:
         if self._table is None or mark.column not in self._table.schema.names:

@@ -55,11 +55,14 @@ class _Merge:
 class Store:
     """Not thread-safe. Which runs it has follows from the sequence of writes alone."""
 
-    def __init__(self, workspace: Workspace, schema: pa.Schema, *, is_by_time: bool) -> None:
+    def __init__(
+        self, workspace: Workspace, schema: pa.Schema, *, is_by_time: bool, sealed_bytes: float = np.inf
+    ) -> None:
         self.schema = schema
         self.empty = schema.empty_table()
         self._workspace = workspace
         self._is_by_time = is_by_time
+        self._sealed_bytes = sealed_bytes
         self._runs: list[Run] = []
         self._long_merge: _Merge | None = None
 
@@ -89,15 +92,18 @@ class Store:
     def read(self, regions: Regions, columns: Sequence[str] | None = None) -> pa.Table:
         """Return the rows in merged regions, in their order. ``columns`` include the keys and the sign."""
         columns = columns or self.schema.names
-        parts = []
-        for rows, _, begins, ends in self._search(regions):
-            counts = ends - begins
-            numbers = np.arange(counts.sum()) + np.repeat(ends - np.cumsum(counts), counts)
-            parts.append(take_rows(rows.select(columns), numbers))
+        parts = list(self.read_changes(regions, columns))
         if not parts:
             return self.empty.select(columns)
         rows = parts[0] if len(parts) == 1 else consolidate(pa.concat_tables(parts))
         return take_rows(rows, numbers_of(rows, SIGN) == ADDED)
+
+    def read_changes(self, regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
+        """Yield the stored changes in merged regions, of one segment at a time, the oldest first."""
+        for rows, _, begins, ends in self._search(regions):
+            counts = ends - begins
+            numbers = np.arange(counts.sum()) + np.repeat(ends - np.cumsum(counts), counts)
+            yield take_rows(rows.select(columns), numbers)
 
     def count(self, regions: Regions) -> I64:
         """Return how many stored changes a read of each region would take. The scopes must ascend."""
@@ -228,7 +234,8 @@ class Store:
         newer_rows = 0
         for number in reversed(range(oldest, len(runs))):
             run = runs[number]
-            if self._is_by_time and run.rows >= SEALED_ROWS and 10 * run.removals < run.rows:
+            is_large = run.rows >= SEALED_ROWS or run.value_bytes >= self._sealed_bytes
+            if self._is_by_time and is_large and 10 * run.removals < run.rows:
                 break
             if MERGE_FACTOR * run.rows <= newer_rows or run.rows + newer_rows <= SMALL_ROWS:
                 first = number

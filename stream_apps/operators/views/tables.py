@@ -1,6 +1,6 @@
 """Turns the records of a table's partition into changes of its rows."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import numpy as np
 import pyarrow as pa
@@ -58,18 +58,29 @@ class StoredTable:
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
         """Store the next records, and return the changes. Their net effect does not depend on how the log is cut."""
-        records = with_sign(with_columns(records, {ID: offsets << _PARTITION_BITS | self._partition}), ADDED)
+        records = with_sign(with_columns(records, {ID: self._number_events(offsets)}), ADDED)
         changes = self._replace_versions(records) if self.declared.primary_key else self._drop_repetitions(records)
         return changes.drop_columns([SCOPE, POSITION])
 
-    def remove(self, rows: pa.Table) -> pa.Table:
-        """Remove rows of the store as if their records had never come, and return the changes."""
+    def remove(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
+        """Remove the rows that a function selects as if their records had never come, and return the changes."""
+        rows = self._select_rows(find_erased)
         changes = self.store.write(with_sign(rows, REMOVED)).drop_columns([SCOPE, POSITION])
         return (
             self._without_deleted(changes)
             if self.declared.primary_key
             else changes.select([*self.schema.names, ID, SIGN])
         )
+
+    def count_rows(self, changes: pa.Table) -> int:
+        """Return for how many rows of the table its changes stand."""
+        return len(changes)
+
+    def _select_rows(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
+        return pa.concat_tables([self.store.empty, *(take_rows(rows, select(rows)) for rows in self.store.scan())])
+
+    def _number_events(self, offsets: I64) -> I64:
+        return offsets << _PARTITION_BITS | self._partition
 
     def _drop_repetitions(self, events: pa.Table) -> pa.Table:
         table = self.declared

@@ -72,6 +72,7 @@ def start(select: str, without: str = "") -> Worker:
     "select",
     [
         "SELECT page, pages.person, max(visits.person), count(*) FROM visits LEFT JOIN pages USING (page) GROUP BY ALL",
+        "SELECT person, date_trunc('hour', event_time) AS hour, count(page) FROM visits GROUP BY ALL",
         pytest.param("SELECT max(person), count(*) FROM visits", marks=pytest.mark.slow),
         pytest.param(
             "SELECT person, lag(person) OVER (PARTITION BY page ORDER BY person DESC) FROM visits",

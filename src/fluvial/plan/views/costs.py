@@ -13,6 +13,7 @@ from fluvial.plan.views.nodes import (
     UNLIMITED,
     Access,
     Exchange,
+    Fold,
     Map,
     Node,
     Recompute,
@@ -51,6 +52,8 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return " and ".join(action for action, applies in actions.items() if applies) or "select"
     if isinstance(node, Exchange):
         return f"repartition by {_list_columns(view, node.key)}" if node.key else "repartition to one partition"
+    if isinstance(node, Fold) and node.mapping is not None:
+        return f"{describe_node(view, node.mapping)}, then total by {_list_columns(view, node.groups)}"
     if isinstance(node, Recompute):
         scope = node.accesses[0].scope if node.accesses else ()
         return f"{node.kind} by {_list_columns(view, scope)}" if scope else node.kind
@@ -59,6 +62,8 @@ def describe_node(view: PlannedView, node: Node) -> str:
 
 def name_strategy(node: Node) -> str:
     """Return how a node finds its changed rows."""
+    if isinstance(node, Fold):
+        return "compiled"
     if isinstance(node, Total):
         return "incremental"
     return "recomputed" if isinstance(node, Recompute) else "per batch"
@@ -79,6 +84,8 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
 
 def _total_costs(view: PlannedView, node: Total) -> Iterator[Cost]:
     yield Cost("a change updates one stored row")
+    if isinstance(node, Fold) and view.tables[node.traits.place].identity:
+        yield Cost("an event out of order is compared with up to a minute of its key's events")
     # The conditions that `TotalPlanner` writes.
     causes = {"<= 0": "the last row with a minimum or maximum", "isfinite": "nearly all of a sum of doubles"}
     if removed := " or ".join(cause for condition, cause in causes.items() if condition in node.select[IS_STALE]):

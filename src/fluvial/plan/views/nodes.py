@@ -181,10 +181,47 @@ class Join(Recompute):
     fallible_condition: str
 
 
+@dataclass(frozen=True, slots=True)
+class Partial:
+    """``function(argument) FILTER (condition)``, for count, sum, min or max of a column or a constant."""
+
+    function: str
+    argument: str = "1"
+    condition: str | None = None
+
+
 @dataclass(frozen=True, eq=False, kw_only=True)
 class Total(Recompute):
     """Counts, sums and extremes, which are updated from the changes alone.
 
     Its statement reads changes, with their `SIGN`, and as ``__input1`` its own previous rows. Where that is not enough, because
     the maximum of a group was removed, it sets `IS_STALE`, and is run again over the group's rows without a previous one.
+
+    Attributes:
+        groups: the columns of its ``GROUP BY``.
+        partials: the meaning of its columns for events. The first one counts the rows.
     """
+
+    groups: tuple[str, ...]
+    partials: Mapping[str, Partial]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Fold(Total):
+    """A total of a `Scan` of events per key and fixed time bucket. Compiled loops compute it instead of its statement.
+
+    Attributes:
+        fields: those of the scan.
+        bucket: the one of ``groups`` that the scan does not have: the start of the ``width_us`` around the event's time.
+        mapping: filters the events and computes arguments, if that is needed.
+    """
+
+    fields: Mapping[str, str]
+    bucket: str
+    width_us: int
+    mapping: Map | None
+
+    @property
+    def arguments(self) -> list[str]:
+        """The columns that its partials read."""
+        return sorted(columns_in(*(f"{one.argument} {one.condition}" for one in self.partials.values())))

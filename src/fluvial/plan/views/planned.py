@@ -9,7 +9,7 @@ from functools import cached_property
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.steps import Step
-from fluvial.plan.views.nodes import SHUFFLE, Exchange, Node, Recompute, Scan
+from fluvial.plan.views.nodes import SHUFFLE, Exchange, Fold, Node, Recompute, Scan
 from fluvial.plan.views.results import derive_layout
 
 SHUFFLE_SUFFIX = ".shuffle"
@@ -117,6 +117,10 @@ class PlannedView:
             if isinstance(node, Scan) and node.table == table_name:
                 names.update(node.fields.values())
         return [column.name for column in table.columns if column.name in names]
+
+    def fold_of(self, place: str) -> Fold | None:
+        """Return the node that reads a table with the compiled strategy, if there is one. No other node reads it then."""
+        return next((node for node in self.nodes if isinstance(node, Fold) and node.traits.place == place), None)
 
     def describe_column(self, sql: str) -> str:
         """Return a column or an expression of the nodes in the user's words."""

@@ -6,6 +6,7 @@ from functools import partial
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.views.builder import Builder
 from fluvial.plan.views.database import quote_name
+from fluvial.plan.views.folds import fold_totals
 from fluvial.plan.views.from_clause import tables_in
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import Node, Scan, is_time
@@ -34,13 +35,14 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
         query = parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})")
         planner = QueryPlanner(builder, readables)
     result = planner.plan_query(query)
-    nodes = tuple(_inputs_first(prune_columns(result.node, set(result.columns))))
+    by_name = {table.name: table for table in tables}
+    pruned = prune_columns(result.node, set(result.columns))
+    nodes = tuple(_inputs_first(fold_totals(pruned, by_name, builder.types)))
     traits = result.node.traits
     names = {one.column: one.name for one in reversed(result.fields)}
     visible_key = [column for column in dict.fromkeys(traits.key) if column in names]
     times = [names[column] for column in visible_key if is_time(builder.types[column])]
     key = tuple(names[column] for column in visible_key if names[column] not in times) if view.key is None else view.key
-    by_name = {table.name: table for table in tables}
     return PlannedView(
         declared=view,
         upstream=upstream,

@@ -8,7 +8,7 @@ import re
 from dataclasses import replace
 
 from fluvial.plan.views.builder import Builder
-from fluvial.plan.views.nodes import IS_STALE, POSITION, SCOPE, SIGN, Node, Total, can_be_scope, is_number
+from fluvial.plan.views.nodes import IS_STALE, POSITION, SCOPE, SIGN, Node, Partial, Total, can_be_scope, is_number
 from fluvial.plan.views.syntax import Tree, arguments_of, column_of, function_of, print_expression
 
 # A sum of doubles is recomputed after a removal if its terms were so much larger than it is: its rounding error is then about
@@ -48,20 +48,26 @@ class TotalPlanner:
         # Only an erasure removes events, which is too rare to keep further columns for.
         self._stale_conditions = ["false" if node.traits.is_changing else "true"]
         self._rows = self._add_partial("BIGINT", SIGN, "sum({})")
+        self._partials = {self._rows: Partial("count")}
 
     def add(self, call: Tree) -> str:
         """Add the partials of an aggregate, and return the expression that makes its value of them."""
         function = function_of(call)
         argument = next(map(print_expression, arguments_of(call)), "1")
-        value = f"CASE WHEN {print_expression(call['filter'])} THEN {argument} END" if call["filter"] else argument
+        condition = print_expression(call["filter"]) if call["filter"] else None
+        value = f"CASE WHEN {condition} THEN {argument} END" if condition else argument
         if function in ("min", "max"):
-            return self._add_extreme(function, value, self._builder.types[argument])
+            extreme = self._add_extreme(function, value, self._builder.types[argument])
+            self._partials[extreme] = Partial(function, argument, condition)
+            return extreme
         count = self._rows
         if value != "1" and value not in self._node.traits.not_null:
             count = self._add_partial("BIGINT", f"CASE WHEN {value} IS NULL THEN 0 ELSE {SIGN} END", "sum({})")
+            self._partials[count] = Partial("count", argument, condition)
         if function in ("count", "count_star"):
             return f"coalesce({count}, 0)"
         total = self._add_sum(value)
+        self._partials[total] = Partial("sum", argument, condition)
         return f"CASE WHEN {count} > 0 THEN {total if function == 'sum' else f'{total}::DOUBLE / {count}'} END"
 
     def merge_partitions(self, formula: str) -> str:
@@ -89,6 +95,8 @@ class TotalPlanner:
             select=select,
             clauses=f"FROM ({parts}) AS parts GROUP BY {self._groups} HAVING sum(parts.{self._rows}) > 0",
             accesses=(self._builder.choose_access(self._key),),
+            groups=self._key,
+            partials=self._partials,
         )
 
     def _add_partial(self, sql_type: str, of_row: str, merge: str) -> str:
