@@ -18,12 +18,11 @@ pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::Depre
 def test_duplicates_are_recognised_from_the_end_of_the_log_on(cluster_settings: Settings, tmp_path: Path) -> None:
     with deployment(cluster_settings, tmp_path) as deployed:
         name, cassandra = deployed.minute.name, deployed.settings.cassandra
+        declared = deployed.catalog.declarations[0].pipelines[0]
 
         def run(minutes: list[int], **identity: object) -> tuple[int, int]:
             deployed.publish([reading_record("s", BASE + minute * MINUTE, 1.0, minute, 0) for minute in minutes])
-            days = replace(
-                deployed.minute, window=SITE_DAY.window, idle_timeout_ms=SITE_DAY.idle_timeout_ms, **identity
-            )
+            days = replace(declared, window=SITE_DAY.window, idle_timeout_ms=SITE_DAY.idle_timeout_ms, **identity)
             worker, catalog = declare([days], tmp_path)
             settings = configured(deployed.settings, worker=worker)
             replace(deployed, settings=settings, catalog=catalog).run()
