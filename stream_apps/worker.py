@@ -48,7 +48,7 @@ from fluvial.stream_apps.tasks.lookup_marks import LookupMarker
 from fluvial.stream_apps.tasks.split_watch import FindSplitKeys, SplitWatch
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.transport.app import BatchApp, BatchTopic
+from fluvial.transport.app import BatchApp, BatchTopic, FetchOptions
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.erased import ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
@@ -68,6 +68,8 @@ LINGER_MS_PER_PARTITION = 3
 MAX_LINGER_MS = 200
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
 FETCH_BYTES = 2 << 20
+# A change of a view waits for two fetches in each of its topics: that of the record, and that of the mark.
+LONGEST_VIEW_WAIT_MS = 250
 REGISTRY_RETRY_SECONDS = 5.0
 # Part of the time for a rebalance that checkpoints may take.
 HAND_OVER_SHARE = 0.8
@@ -170,6 +172,8 @@ class Worker:
             fetch_bytes=FETCH_BYTES,
             buffered_batches=BUFFERED_BATCHES,
         )
+        if any(plan.views for plan in plans.values()):
+            self.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_VIEW_WAIT_MS)
         self._pacer = JoinPacer(clients.clock)
         self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch, lambda: self._pacer.waiting_in_catch_up)
         host = RepairHost(

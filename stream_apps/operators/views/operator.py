@@ -80,7 +80,7 @@ class ViewOperator(Operator):
         self._counts = Counter[str]()
         # Not in checkpoints: these only decide when marks are written.
         self._awaits_mark = False
-        self._is_rested = False
+        self._timer = Flush(FlushReason.TIMER, -np.inf)
         self._marked_at = -np.inf
         self._statement_seconds = 0.0
         # For the ledger: all that follows from the records before this offset is published.
@@ -214,19 +214,22 @@ class ViewOperator(Operator):
         if request.reason is FlushReason.END_OF_REPAIR:
             return
         if request.reason is FlushReason.TIMER:
-            share = BUSY_SHARE if self._unrefreshed_bytes else IDLE_SHARE
-            if request.now < self._marked_at + self._statement_seconds / share and not request.is_simulated:
-                return
-            self._marked_at = request.now
-            # While a mark is on its way, it is not known how expensive that refresh will be.
-            self._is_rested = not self._awaits_mark
-        self._request_refresh(output)
+            self._timer = request
+        if request.reason is not FlushReason.TIMER or self._is_rested:
+            self._request_refresh(output)
+
+    @property
+    def _is_rested(self) -> bool:
+        """Whether the timer has fired since the last mark, and late enough for the cost of the last refresh."""
+        share = BUSY_SHARE if self._unrefreshed_bytes else IDLE_SHARE
+        pause = 0.0 if self._timer.is_simulated else self._statement_seconds / share
+        return self._timer.now > self._marked_at + pause
 
     def _request_refresh(self, output: StageOutput) -> None:
         if self._awaits_mark or not self.dataflow.is_dirty:
             return
         self._awaits_mark = True
-        self._is_rested = False
+        self._marked_at = self._timer.now
         context = self._context
         output.marks.append(mark_record(context.plan, context.partition, self._mark_header, b"%d" % context.generation))
 
