@@ -79,14 +79,16 @@ class _View:
         return self.deployment.run("run", "--until-caught-up")
 
     def start_over(self, declarations: str) -> Deployment:
-        """Delete all topics but the log, and return a deployment of some files that has not read it yet."""
+        """Return a deployment of some files with a new group of workers, which has not read the log yet."""
         settings = self.deployment.settings
-        load.delete_topics(settings.kafka, settings.kafka.topic_prefix, except_for=[self._topic])
-        kafka = settings.kafka.model_copy(update={"id_prefix": f"{settings.kafka.id_prefix}{time.time_ns()}."})
         worker = settings.worker.model_copy(
-            update={"declarations": declarations, "checkpoint_seconds": CHECKPOINT_SECONDS}
+            update={
+                "group": f"worker-{time.time_ns()}",
+                "declarations": declarations,
+                "checkpoint_seconds": CHECKPOINT_SECONDS,
+            }
         )
-        deployment = replace(self.deployment, settings=settings.model_copy(update={"kafka": kafka, "worker": worker}))
+        deployment = replace(self.deployment, settings=settings.model_copy(update={"worker": worker}))
         deployment.run("init")
         return deployment
 

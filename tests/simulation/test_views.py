@@ -41,6 +41,15 @@ def test_other_types_and_results(select):
     assert any("end of all faults" in line for line in trace)
 
 
+@pytest.mark.extended
+def test_compiled_view_survives_faults(monkeypatch):
+    use_tiny_thresholds(monkeypatch)
+    select = """SELECT meter, date_trunc('hour', t) AS hour, avg(power) AS mean, sum(n) AS total FROM readings
+        GROUP BY ALL HAVING count(*) % 2 = 1"""
+    trace = simulate(declare(select), random_records(random.Random(1), 40)["readings"], seed=3)
+    assert any("end of all faults" in line for line in trace)
+
+
 def plant_refresh_by_clock(monkeypatch):
     """Refresh after the last batch whenever a mark would be written."""
     process = ViewOperator.process
