@@ -83,7 +83,7 @@ class _View:
         settings = self.deployment.settings
         worker = settings.worker.model_copy(
             update={
-                "group": f"worker-{time.time_ns()}",
+                "group": settings.kafka.id(f"worker-{time.time_ns()}"),
                 "declarations": declarations,
                 "checkpoint_seconds": CHECKPOINT_SECONDS,
             }

@@ -1,10 +1,11 @@
-"""Compiled loops over the sort keys of stored rows: three int64 arrays, with scope, position and id."""
+"""Compiled loops over the sort keys of stored rows (scope, position and id, as int64 arrays), and of `PairIndex`."""
 
 import numpy as np
+from numpy.typing import NDArray
 
 from fluvial.columnar.columns import read_only
 from fluvial.columnar.records import I64
-from fluvial.compiling import allocating, inlined
+from fluvial.compiling import allocating, inlined, non_negative
 
 Keys = tuple[I64, I64, I64]
 _MOST_STRETCHES: int = 64
@@ -100,3 +101,52 @@ def _search(scopes: I64, positions: I64, ids: I64, sought_scopes: I64, sought_po
                 high = middle
         counts[number] = low
     return counts
+
+
+@inlined
+def _probe(slots: NDArray[np.int32], hashes: I64, times: I64, hashed: int, time: int) -> int:
+    """Return the slot of a pair, or the free one for it."""
+    word = (np.uint64(hashed) + np.uint64(time)) * np.uint64(0x9E3779B97F4A7C15)
+    word = (word ^ (word >> np.uint64(32))) * np.uint64(0xBF58476D1CE4E5B9)
+    slot = int(np.int64(word >> np.uint64(32))) & (len(slots) - 1)
+    while True:
+        row = slots[non_negative(slot)]
+        if row < 0 or (hashes[row] == hashed and times[row] == time):
+            return slot
+        slot = (slot + 1) & (len(slots) - 1)
+
+
+@allocating
+def insert_pairs(slots: NDArray[np.int32], hashes: I64, times: I64, numbers: I64) -> I64:
+    """Fill the empty slots and the numbers of a `PairIndex`, and return its first rows."""
+    first_rows = np.empty(len(hashes), np.int64)
+    count = 0
+    for row in range(len(hashes)):
+        slot = _probe(slots, hashes, times, hashes[row], times[row])
+        if slots[slot] < 0:
+            slots[slot] = row
+            first_rows[count] = row
+            numbers[row] = count
+            count += 1
+        else:
+            numbers[row] = numbers[slots[slot]]
+    return first_rows[:count]
+
+
+@allocating
+def find_pairs(slots: NDArray[np.int32], hashes: I64, times: I64, sought_hashes: I64, sought_times: I64) -> I64:
+    """Return the row in the slot of each sought pair."""
+    rows = np.empty(len(sought_hashes), np.int64)
+    for number in range(len(rows)):
+        rows[number] = slots[_probe(slots, hashes, times, sought_hashes[number], sought_times[number])]
+    return rows
+
+
+@allocating
+def distribute_rows(numbers: I64, next_places: I64) -> I64:
+    """Return the rows in the order of their numbers, given where each number begins: a counting sort."""
+    order = np.empty(len(numbers), np.int64)
+    for row in range(len(numbers)):
+        order[next_places[numbers[row]]] = row
+        next_places[numbers[row]] += 1
+    return order
