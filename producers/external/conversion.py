@@ -8,6 +8,7 @@ import numpy as np
 
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
+from fluvial.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES
 from fluvial.columnar.columns import repeat_text, values_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.declare.external import METRIC, UNIT, VALUE, Format
@@ -19,11 +20,14 @@ from fluvial.producers.convert.mapping import PayloadError, PayloadMapping
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, check_private_fields, topic_privacy_rules
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.cells import RecordFormat, cells_of_documents, find_value
+from fluvial.producers.external.debezium import ChangeReader
+from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.erased_ids import NO_ERASED_IDS, ErasedIdFilter, EventOrigins, list_ids
 from fluvial.producers.external.fields import INVALID_FIELD, MEASURE_PATHS, VALIDATE, Documents, FieldMapping
 from fluvial.producers.external.json_format import JsonFormat, JsonScanner
 from fluvial.producers.external.logical_types import decode_paths
-from fluvial.producers.external.tombstones import find_tombstones, read_tombstones
+from fluvial.producers.external.tombstones import find_tombstones, read_deleted_keys
+from fluvial.producers.external.truncations import mark_truncations, spread_truncations
 from fluvial.producers.files.record_paths import explode
 from fluvial.producers.gateway.validation import MAX_EVENT_BYTES, MAX_KEY_BYTES
 from fluvial.settings import Settings
@@ -46,6 +50,13 @@ class EncodedEvents:
 
     def __getitem__(self, rows: slice) -> "EncodedEvents":
         return EncodedEvents(self.offset[rows], self.time[rows], self.keys[rows], self.values[rows])
+
+    def spread_over(self, partitions: int) -> "EncodedEvents":
+        """Return the records for a topic with so many partitions, each of which gets every truncation."""
+        rows, keys = spread_truncations(self.keys, partitions)
+        if keys is self.keys:
+            return self
+        return EncodedEvents(self.offset[rows], self.time[rows], keys, self.values.take(rows))
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,6 +107,8 @@ class Converter:
         is_one_event = self.source.explode is None and self.source.values is None
         can_scan = self.source.format == "json" and is_one_event and not self.mapping.needs_decoded
         self._scanner = JsonScanner(self.mapping.paths) if can_scan else None
+        is_change_data = self.source.format == "debezium"
+        self._changes = ChangeReader(self.source, self.mapping, record_format) if is_change_data else None
         self.is_changing = self.mapping.table is not None and bool(self.mapping.table.primary_key)
 
     def without_erased(self, erased: ErasedIdFilter) -> "Converter":
@@ -141,7 +154,8 @@ class Converter:
 
     def _record_keys(self, columns: Mapping[str, Column], count: int) -> Spans:
         if self.mapping.table is not None:
-            return self.mapping.table.record_keys(columns)
+            keys = self.mapping.table.record_keys(columns)
+            return keys if self._changes is None else mark_truncations(keys, values_of(columns, IS_TRUNCATION) != 0)
         return as_key_text(columns[self.topic.key]) if self.topic.key else repeat_text(None, count)
 
     def _find_erased(self, documents: Documents, columns: Mapping[str, Column]) -> Mask:
@@ -160,9 +174,11 @@ class Converter:
         return is_erased
 
     def _decode(self, records: RecordColumns) -> tuple[Documents, list[RowError]]:
-        tombstones = {}
-        if self.is_changing and find_tombstones(records).any():
-            tombstones = read_tombstones(records, self._format, self.mapping.find_key_paths())
+        if self._changes is not None:
+            documents, rows, errors = self._changes.read(records)
+            return self._as_documents(records, rows, documents), errors
+        tombstone_rows = np.flatnonzero(find_tombstones(records) & self.is_changing)
+        tombstones = read_deleted_keys(records, tombstone_rows, self._format, self.mapping.find_key_paths())
         if self._scanner is not None and not tombstones and not self._may_have_logical_types(records):
             cells, errors = self._scanner.scan(records)
             return Documents(records, np.arange(len(records)), cells), errors
@@ -178,8 +194,11 @@ class Converter:
             else:
                 documents += parts
                 rows += [row] * len(parts)
+        return self._as_documents(records, rows, documents), errors
+
+    def _as_documents(self, records: RecordColumns, rows: Sequence[int], documents: Sequence[Any]) -> Documents:
         cells = cells_of_documents(documents, self.mapping.paths)
-        return Documents(records, np.array(rows, np.int64), cells, documents), errors
+        return Documents(records, np.array(rows, np.int64), cells, documents)
 
     def _may_have_logical_types(self, records: RecordColumns) -> bool:
         if self.mapping.logical_types:
@@ -234,7 +253,8 @@ class Converter:
 
 
 def _filled_fields(columns: Mapping[str, Column]) -> frozenset[str]:
-    return frozenset(name for name, column in columns.items() if not is_null(column).all())
+    """Nobody declares the fields of an origin, so their nulls are no sign of a wrong path."""
+    return frozenset(name for name, column in columns.items() if name in ORIGIN_TYPES or not is_null(column).all())
 
 
 def record_format(name: Format, registry: Registry) -> RecordFormat:
@@ -243,6 +263,8 @@ def record_format(name: Format, registry: Registry) -> RecordFormat:
     Raises:
         SettingsError: a package is missing.
     """
+    if name == "debezium":
+        return DetectedFormat(registry.schema_type, lambda detected: record_format(detected, registry))
     if name == "protobuf":
         from fluvial.producers.external.protobuf_format import ProtobufFormat  # slow to import
 

@@ -302,7 +302,9 @@ class Copier:
 
     async def _commit(self, session: _Session, portion: Portion) -> None:
         publisher, events = session.publisher, portion.events
-        await publish_portion(publisher, self.topic, portion, self._letter_writer)
+        await publish_portion(
+            publisher, self.topic, session.shapes[self.topic].partitions, portion, self._letter_writer
+        )
         # The position follows the acknowledgement of its events, so that no stray commit request can store it without them.
         await publisher.flush()
         position = replace(session.position, offsets=portion.offsets)
@@ -343,10 +345,13 @@ class Copier:
             await self._read_own_position()
 
 
-async def publish_portion(publisher: Publisher, topic: str, portion: Portion, letter_writer: DatumWriter) -> None:
+async def publish_portion(
+    publisher: Publisher, topic: str, partitions: int, portion: Portion, letter_writer: DatumWriter
+) -> None:
     """Pass the events and dead letters of the copy ``topic`` to a publisher."""
     if portion.events is not None:
-        await publisher.publish(topic, portion.events.keys, portion.events.values)
+        events = portion.events.spread_over(partitions)
+        await publisher.publish(topic, events.keys, events.values)
     letters = [ProducerRecord(letter.key, letter_writer.write(letter.fields)) for letter in portion.letters]
     await publisher.publish_records(letter_topic(topic), letters)
 

@@ -55,8 +55,7 @@ ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
 CHANGES_NOTE = (
     "in change data, a sum over the records adds up every version of a row, also of deleted rows. So this pipeline only "
-    "counts changes. For current totals, keep each row with Latest() and use GROUP BY in `fluvial sql`: "
-    "docs/external-topics.md#change-data"
+    "counts changes. For current totals, declare a table with a PRIMARY KEY: docs/change-data.md"
 )
 UNTYPED_NOTE = (
     "these records may not name their logical types: a DATETIME column then looks like a time in UTC, a DATE like a "
@@ -149,7 +148,7 @@ def suggest(
     external = External(source, name, fields=paths, time_zone=time_zone)
     topic = Topic(f"{source[:200]}.events", event, key.name if key else None, time.name, source=external)
     schema = {"type": "record", "name": event, "fields": [f.as_avro() for f in fields]}
-    notes.append(_try_on_sample(Converter(topic, schema, record_format, 0), batches))
+    notes.append(try_on_sample(Converter(topic, schema, record_format, 0), batches))
     groups = [f for f in fields if f.kind == "string" and f.is_required and 1 < len(set(f.texts)) <= MAX_GROUPS]
     group = _find_field(fields, kind.operation, "string") or min(groups, key=lambda f: len(set(f.texts)), default=None)
     total = None if kind.has_changes else next((f.name for f in fields if f.kind == "double"), None)
@@ -211,13 +210,14 @@ def _infer_fields(documents: Sequence[dict[str, Any]], notes: list[str]) -> list
                     path,
                     kind,
                     texts,
-                    _find_exact_type(list(values.values())),
+                    find_exact_type(list(values.values())),
                 )
             )
     return fields
 
 
-def _find_exact_type(values: Sequence[Any]) -> str | None:
+def find_exact_type(values: Sequence[Any]) -> str | None:
+    """Return the SQL type of values that are all decimals, or all dates."""
     if all(isinstance(value, Decimal) and value.is_finite() for value in values):
         scale = max(0, *(-value.as_tuple().exponent for value in values))
         return f"DECIMAL(38,{scale})" if scale + max(0, *(value.adjusted() for value in values)) < 38 else None
@@ -341,7 +341,8 @@ def _choose_key(
     return key
 
 
-def _try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> str:
+def try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> str:
+    """Return a note that says how many records fit."""
     errors = [error for records in batches for error in converter.convert(records).errors]
     total = sum(int((records.value.length >= 0).sum()) for records in batches)
     if not errors:

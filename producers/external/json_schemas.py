@@ -71,6 +71,11 @@ def is_envelope(document: Any) -> bool:
     return isinstance(document, dict) and document.keys() == {SCHEMA, PAYLOAD} and isinstance(document[SCHEMA], dict)
 
 
+def without_envelope(document: Any) -> Any:
+    """Return a record without the schema that Connect may have written around it."""
+    return document[PAYLOAD] if is_envelope(document) else document
+
+
 def decode_logical_types(document: Any, registered: Any) -> Any:
     """Return a record whose values are decoded by its ``registered`` schema, which may be None, or by its envelope."""
     if isinstance(document, dict) and registered is not None:

@@ -20,7 +20,7 @@ from fluvial.transport.record_batches import header_value
 FETCH_BYTES = 256 << 10
 # The format is that of most of the first values of each batch.
 DETECTED_RECORDS = 10
-_FORMATS: dict[str, Format] = {"AVRO": "avro", "PROTOBUF": "protobuf", "JSON": "json"}
+FORMATS: dict[str, Format] = {"AVRO": "avro", "PROTOBUF": "protobuf", "JSON": "json"}
 
 
 class InferenceError(FluvialError):
@@ -75,7 +75,7 @@ def detect_format(topic: str, batches: Sequence[RecordColumns], schema_type: Cal
     frames: Counter[int | UUID | str | None] = Counter()
     for records in batches:
         for row in (records.value.length >= 0).nonzero()[0][:DETECTED_RECORDS].tolist():
-            frames[_find_frame(records.value.bytes_at(row) or b"", header_value(records, row, SCHEMA_ID_HEADER))] += 1
+            frames[find_frame(records.value.bytes_at(row) or b"", header_value(records, row, SCHEMA_ID_HEADER))] += 1
     if not frames:
         raise InferenceError(f"topic {topic} has no records with values", hint="try again when it has some")
     frame = next((frame for frame, _ in frames.most_common() if frame is not None), None)
@@ -85,14 +85,14 @@ def detect_format(topic: str, batches: Sequence[RecordColumns], schema_type: Cal
             hint="fluvial reads JSON, and Avro and Protobuf with a schema id",
         )
     try:
-        return "json" if isinstance(frame, str) else _FORMATS[schema_type(frame)]
+        return "json" if isinstance(frame, str) else FORMATS[schema_type(frame)]
     except UnknownSchemaError as e:
         raise InferenceError(
             f"{topic}: {e.message}", hint="set registry.url to the registry of its producers"
         ) from None
 
 
-def _find_frame(value: bytes, header: bytes | None) -> int | UUID | str | None:
+def find_frame(value: bytes, header: bytes | None) -> int | UUID | str | None:
     """Return "json", the schema id of another format, or None."""
     text = (value[FRAME:] if value[:1] == b"\0" else value).removeprefix(b"\xef\xbb\xbf").strip()
     if text.startswith(b"{") and text.endswith(b"}"):

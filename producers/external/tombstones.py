@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 
 from fluvial.avro.sql_types import TOMBSTONE
-from fluvial.columnar.records import Mask, RecordColumns
+from fluvial.columnar.records import I64, Mask, RecordColumns
 from fluvial.producers.external.cells import RecordFormat, find_value
 from fluvial.producers.external.json_format import JsonFormat
-from fluvial.producers.external.json_schemas import PAYLOAD, is_envelope
+from fluvial.producers.external.json_schemas import without_envelope
 
 
 def find_tombstones(records: RecordColumns) -> Mask:
@@ -20,17 +20,22 @@ def find_tombstones(records: RecordColumns) -> Mask:
     return (records.value.length < 0) & (records.key.length >= 0)
 
 
-def read_tombstones(
-    records: RecordColumns, record_format: RecordFormat, key_paths: Mapping[str, str]
+def read_deleted_keys(
+    records: RecordColumns, rows: I64, record_format: RecordFormat, key_paths: Mapping[str, str]
 ) -> dict[int, dict[str, Any]]:
-    """Return a document for each tombstone, by row. It lacks the parts of the primary key that the record key lacks.
+    """Return a deletion for each of some rows. It lacks the parts of the primary key that the record key lacks.
 
     ``key_paths`` has the column of each path from which other records get their primary key.
 
     Raises:
         RegistryUnavailableError: the schema of a key is not known yet, and the registry is unavailable.
     """
-    rows = np.flatnonzero(find_tombstones(records))
+    keys = read_keys(records, rows, record_format) if len(rows) else []
+    return {row: _place_key(key, key_paths) | {TOMBSTONE: True} for row, key in zip(rows.tolist(), keys, strict=True)}
+
+
+def read_keys(records: RecordColumns, rows: I64, record_format: RecordFormat) -> list[Any]:
+    """Return the keys of some records, as objects or plain values."""
     keys = records.key.take(rows)
     as_values = replace(
         records,
@@ -42,10 +47,9 @@ def read_tombstones(
     )
     # Keys are often JSON although the values are not.
     readings = zip(record_format.decode(as_values)[0], JsonFormat().decode(as_values)[0], keys.tolist(), strict=True)
-    return {
-        row: _place_key(in_format or in_json or _read_plain_key(key or b""), key_paths) | {TOMBSTONE: True}
-        for row, (in_format, in_json, key) in zip(rows.tolist(), readings, strict=True)
-    }
+    return [
+        without_envelope(in_format or in_json or _read_plain_key(key or b"")) for in_format, in_json, key in readings
+    ]
 
 
 def _read_plain_key(key: bytes) -> Any:
@@ -58,8 +62,6 @@ def _read_plain_key(key: bytes) -> Any:
 
 
 def _place_key(key: Any, key_paths: Mapping[str, str]) -> dict[str, Any]:
-    if isinstance(key, dict) and is_envelope(key):
-        key = key[PAYLOAD]
     if not isinstance(key, dict):
         return dict.fromkeys(key_paths, key) if len(key_paths) == 1 else {}
     document = {}

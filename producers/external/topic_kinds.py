@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fluvial.producers.external.json_schemas import PAYLOAD, is_envelope
+from fluvial.producers.external.json_schemas import without_envelope
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,14 +29,14 @@ class TopicKind:
 EVENTS = TopicKind("events", has_changes=False)
 COMPACTED = TopicKind("versions of keys (it is compacted)")
 WITH_TOMBSTONES = TopicKind("versions of keys (some records are tombstones)")
-_DEBEZIUM = TopicKind("change data of Debezium", operation="op", changed_at="source.ts_ms", has_logical_types=True)
+DEBEZIUM = TopicKind("change data of Debezium", operation="op", changed_at="source.ts_ms", has_logical_types=True)
 _FLATTENED = TopicKind(
     "flattened change data of Debezium", operation="__op", changed_at="__source_ts_ms", has_logical_types=True
 )
 # By the names that their records have.
 _CHANGE_FORMATS: Mapping[tuple[str, ...], TopicKind] = {
-    ("op", "after"): _DEBEZIUM,
-    ("op", "before"): _DEBEZIUM,
+    ("op", "after"): DEBEZIUM,
+    ("op", "before"): DEBEZIUM,
     ("__op",): _FLATTENED,
     ("__deleted",): _FLATTENED,
     ("database", "table", "type", "data"): TopicKind(
@@ -48,7 +48,7 @@ _CHANGE_FORMATS: Mapping[tuple[str, ...], TopicKind] = {
 
 def find_change_format(documents: Sequence[dict[str, Any]]) -> TopicKind | None:
     """Return the format of change data that most records have, if any. In an envelope, its paths are below the payload."""
-    contents = [document[PAYLOAD] if is_envelope(document) else document for document in documents]
+    contents = list(map(without_envelope, documents))
     for names, kind in _CHANGE_FORMATS.items():
         if 2 * sum(isinstance(content, dict) and content.keys() >= set(names) for content in contents) > len(contents):
             return kind

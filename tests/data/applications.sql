@@ -37,7 +37,8 @@ CREATE MATERIALIZED VIEW post_likes AS SELECT post_id, count(*) AS likes FROM li
 CREATE MATERIALIZED VIEW most_liked AS SELECT * FROM post_likes ORDER BY likes DESC, post_id LIMIT 10;
 
 -- Shop: change data of a database.
-CREATE TABLE orders (id BIGINT PRIMARY KEY, customer VARCHAR, country VARCHAR, status VARCHAR, amount DECIMAL(12, 2), ordered TIMESTAMPTZ);
+CREATE TABLE orders (id BIGINT PRIMARY KEY, customer VARCHAR, country VARCHAR, status VARCHAR, amount DECIMAL(12, 2), ordered TIMESTAMPTZ)
+WITH (external = 'shop.public.orders', format = 'debezium');
 CREATE TABLE payments (payment_id VARCHAR NOT NULL, order_id BIGINT NOT NULL, event_time TIMESTAMPTZ NOT NULL, amount DECIMAL(12, 2) NOT NULL)
 WITH (key = 'order_id', time = 'event_time', identity = 'payment_id');
 

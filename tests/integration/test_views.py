@@ -1,21 +1,26 @@
 """Views through worker, sink and Cassandra."""
 
 import asyncio
+import json
 import os
 import random
 import sys
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
+from itertools import count
 from pathlib import Path
 
+import pyarrow as pa
 import pytest
 
 from fluvial import Fluvial
 from fluvial.monitoring.pipeline import PipelineObserver
 from fluvial.plan.views.database import open_database
+from support.change_data import SOURCE, change_event
 from support.deployment import configured
 from support.metrics_port import free_port, scrape, undocumented_metrics
+from support.other_systems import source_topic
 from support.view_deployments import deployed_views
 from support.view_values import VALUES
 from support.waiting import until
@@ -180,10 +185,19 @@ def generate_applications(rng: random.Random, round_number: int) -> dict[str, li
 @pytest.mark.extended
 def test_the_views_of_four_applications_equal_duckdb(cluster_settings, tmp_path):
     rng = random.Random(1)
-    with deployed_views(cluster_settings, tmp_path, APPLICATIONS.read_text()) as views:
+    positions = count(1)
+    with (
+        source_topic(cluster_settings.kafka, 2, SOURCE) as source,
+        deployed_views(cluster_settings, tmp_path, APPLICATIONS.read_text()) as views,
+    ):
         for round_number in range(2):
             for table, rows in generate_applications(rng, round_number).items():
-                views.publish(table, rows + rows[:20])
+                if table == "orders":
+                    changes = [json.dumps(change_event("u", row, next(positions)), default=str) for row in rows]
+                    source.send(changes + changes[:20])
+                    views.reference.add_records(table, pa.Table.from_pylist(rows))
+                else:
+                    views.publish(table, rows + rows[:20])
             views.catch_up()
             assert views.differences() == {}
             assert all(len(views.read(view.name)) for view in views.catalog.views)

@@ -59,9 +59,9 @@ class SourceTopic:
 
 
 @contextmanager
-def source_topic(kafka: KafkaSettings, partitions: int, **config: str) -> Iterator[SourceTopic]:
+def source_topic(kafka: KafkaSettings, partitions: int, name: str = "", **config: str) -> Iterator[SourceTopic]:
     """Provide a new topic outside any prefix. ``config`` has underscores instead of dots."""
-    topic = SourceTopic(kafka, unique_topic("foreign"))
+    topic = SourceTopic(kafka, name or unique_topic("foreign"))
     options = {name.replace("_", "."): value for name, value in config.items()}
     topic.admin.create_topics([NewTopic(topic.name, partitions, config=options)])[topic.name].result(60)
     try:

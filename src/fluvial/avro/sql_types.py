@@ -16,6 +16,13 @@ SQL_TABLE = "sqlTable"
 MICROS = "__micros"
 # A further field of a changing table. It deletes a primary key, like a Kafka tombstone, but can have a version.
 TOMBSTONE = "__deleted"
+# Further fields of a table with Debezium's change data: a text that sorts like the database's log, the time in that log,
+# whether a snapshot has read the row, and whether the record deletes all rows of its partition.
+SOURCE_POSITION = "__source_position"
+SOURCE_MS = "__source_ms"
+IS_SNAPSHOT = "__is_snapshot"
+IS_TRUNCATION = "__is_truncation"
+ORIGIN_TYPES = {SOURCE_POSITION: "VARCHAR", SOURCE_MS: "BIGINT", IS_SNAPSHOT: "BOOLEAN", IS_TRUNCATION: "BOOLEAN"}
 # The event time of a table that has none: Kafka's timestamp. It is a decoded column, but no field.
 RECORD_TIME = "$timestamp"
 

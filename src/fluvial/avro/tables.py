@@ -7,7 +7,7 @@ from typing import Any, Self
 
 import numpy as np
 
-from fluvial.avro.sql_types import MICROS, SQL_TABLE, SQL_TYPE, TOMBSTONE, SqlType, parse_sql_type
+from fluvial.avro.sql_types import IS_TRUNCATION, MICROS, SQL_TABLE, SQL_TYPE, TOMBSTONE, SqlType, parse_sql_type
 from fluvial.avro.sql_values import decode_integer, encode_integer, find_misfits, lower_uuids, stored_values
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, values_of
 from fluvial.columnar.records import Column, Longs, Mask, Spans, is_null
@@ -54,6 +54,8 @@ class TableRules:
                 is_missing &= values_of(columns, TOMBSTONE) == 0
                 if self.deleted and name not in (*self.version, *self.record_key):
                     is_missing &= values_of(columns, self.deleted) == 0
+            elif IS_TRUNCATION in self.types:
+                is_missing &= (values_of(columns, IS_TRUNCATION) == 0) | (values_of(columns, TOMBSTONE) == 0)
             yield name, is_missing
 
     def find_misfits(self, columns: Mapping[str, Column]) -> Iterator[tuple[str, Mask]]:

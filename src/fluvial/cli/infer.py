@@ -9,6 +9,8 @@ import typer
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
+    from fluvial.declare.views import SqlTable
+    from fluvial.producers.external.change_inference import TableSuggestion
     from fluvial.producers.external.inference import Suggestion
 
 
@@ -35,6 +37,7 @@ def infer(
     import asyncio
 
     from fluvial.avro.registry import Registry
+    from fluvial.producers.external.change_inference import suggest_change_table
     from fluvial.producers.external.conversion import record_format
     from fluvial.producers.external.inference import CHANGES_NOTE, suggest
     from fluvial.producers.external.sampling import detect_format, read_cleanup_policy, read_sample
@@ -44,6 +47,12 @@ def infer(
     cleanup_policy = read_cleanup_policy(settings.kafka, topic)
     with Registry(settings.registry) as registry:
         name = detect_format(topic, batches, registry.schema_type)
+        if change_table := suggest_change_table(topic, record_format("debezium", registry), batches, timezone):
+            text = _format_statements(change_table.table, change_table.table.name, change_table)
+            typer.echo(text if sql else _wrap_in_python(text), nl=False)
+            for note in (f"{topic} seems to have change data of Debezium, as {name}", *change_table.notes):
+                typer.echo(f"note: {note}", err=True)
+            return
         suggestion = suggest(topic, name, record_format(name, registry), batches, timezone, cleanup_policy)
     typer.echo(sql_text(suggestion) if sql else declaration_text(suggestion), nl=False)
     typer.echo(f"note: {topic} seems to have {suggestion.kind.description}, as {name}", err=True)
@@ -54,11 +63,22 @@ def infer(
 
 def sql_text(suggestion: "Suggestion") -> str:
     """Return a SQL file that declares a suggestion, and one view."""
-    from fluvial.producers.table_text import format_name, format_table
-
     name = _table_name(suggestion)
     # The topic of a table has its name, so that must differ from the source's.
     table = suggestion.as_table(f"{name}_copy")
+    warning = f"-- {_describe_changes(suggestion)}\n" if suggestion.kind.has_changes and not table.primary_key else ""
+    return warning + _format_statements(table, name, suggestion)
+
+
+def _wrap_in_python(sql: str) -> str:
+    escaped = sql.replace("\\", "\\\\").replace('""', '"\\"')
+    return f'from fluvial import Declaration\n\nDECLARATION = Declaration.from_sql("""\n{escaped}""")\n'
+
+
+def _format_statements(table: "SqlTable", name: str, suggestion: "Suggestion | TableSuggestion") -> str:
+    """Return a table, and a view whose name begins with ``name``."""
+    from fluvial.producers.table_text import format_name, format_table
+
     columns = [format_name(suggestion.group)] if suggestion.group else []
     if table.time:
         columns.append(f"time_bucket(INTERVAL 1 HOUR, {format_name(table.time)}) AS window_start")
@@ -66,10 +86,8 @@ def sql_text(suggestion: "Suggestion") -> str:
     if suggestion.total:
         columns.append(f"sum({format_name(suggestion.total)}) AS total_{suggestion.total}")
     lines = [format_table(table)]
-    if suggestion.kind.has_changes and not table.primary_key:
-        lines.append(f"-- {_describe_changes(suggestion)}")
     lines.append(f"CREATE MATERIALIZED VIEW {name}_{'hour' if table.time else 'count'} AS")
-    lines.append(f"SELECT {', '.join(columns)}\nFROM {table.name} GROUP BY ALL;\n")
+    lines.append(f"SELECT {', '.join(columns)}\nFROM {format_name(table.name)} GROUP BY ALL;\n")
     return "\n".join(lines)
 
 

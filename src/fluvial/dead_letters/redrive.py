@@ -245,7 +245,8 @@ class DeadLetterHandler:
         # The record's own headers may name the schema of its original format.
         headers = tuple(header for header in provenance(letter, now) if header[0] in PROVENANCE)
         topic = letter.record.topic.removesuffix(SOURCE_SUFFIX)
-        for key, value in zip(conversion.events.keys.tolist(), conversion.events.values.tolist(), strict=True):
+        events = conversion.events.spread_over(self._facts.get(topic).partitions)
+        for key, value in zip(events.keys.tolist(), events.values.tolist(), strict=True):
             yield topic, ProducerRecord(key, value, headers)
         yield self._mark(letter, HandledMark("redriven", now, times=letter.attempts + 1))
 

@@ -98,6 +98,8 @@ class External(metaclass=CheckedArguments):
             if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
                 self._refuse(f"{name} is {texts!r}", "give a tuple of texts")
         self._check_paths()
+        if self.format == "debezium" and (self.where or self.explode is not None or self.values is not None):
+            self._refuse("where, explode and values would miss updates of change data", "filter or unnest in a view")
         if twice := sorted(self.fields.keys() & self.constants.keys()):
             self._refuse(f"{twice[0]} is in fields and in constants", "remove one")
         for name in (METRIC, VALUE) if self.values is not None else ():

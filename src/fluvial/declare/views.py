@@ -3,6 +3,7 @@
 from dataclasses import dataclass, field
 from typing import NoReturn
 
+from fluvial.avro.sql_types import ORIGIN_TYPES
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
 
@@ -81,6 +82,12 @@ class SqlTable:
     deleted: str | None = None
     source: External | None = None
     location: Location = field(default=Location(), compare=False)
+
+    @property
+    def origin_columns(self) -> tuple[SqlColumn, ...]:
+        """The further fields of its records if these are change data. They take the place of a version; views don't see them."""
+        is_change_data = self.source is not None and self.source.format == "debezium"
+        return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values())) if is_change_data else ()
 
     @property
     def identity_columns(self) -> tuple[str, ...]:

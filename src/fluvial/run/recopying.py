@@ -135,6 +135,7 @@ class Recopying:
         kafka = self._settings.kafka
         name = self._topic.name
         started_ms = now_ms()
+        shapes = await asyncio.to_thread(self._admin.topic_shapes, [name])
         counts = CopyCounts(converter, now_ms)
         async with (
             _new_publisher(self._settings, name) as publisher,
@@ -152,11 +153,10 @@ class Recopying:
                     counts.note_conversion(conversion)
                     order.add(batch.partition, conversion.events, conversion.letters, batch.next_offset, batch.log_end)
                 if (portion := order.take()) is not None:
-                    await publish_portion(publisher, name, portion, letter_writer)
+                    await publish_portion(publisher, name, shapes[name].partitions, portion, letter_writer)
                     await publisher.commit()
                     self._offsets = dict(portion.offsets)
                     failpoints.hit("apply.amid-new-copy")
-        shapes = await asyncio.to_thread(self._admin.topic_shapes, [name])
         await announce_copied(kafka, name, shapes[name].partitions, started_ms)
 
 

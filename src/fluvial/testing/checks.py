@@ -412,7 +412,7 @@ def new_simulation(
         raise PipelineError("pipelines that join a lookup cannot be simulated", hint="test them with `run`")
     deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in pipelines])
     plan = replace(draw_plan(seed), corrected_at=None, repairs=True)
-    by_topic, _ = deployment.read_inputs(events)
+    by_topic, _ = deployment.read_inputs(events, PARTITIONS)
     topics = list(by_topic or catalog.event_topics)
     messages, times = [], []
     for topic, some in by_topic.items():

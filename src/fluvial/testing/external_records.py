@@ -24,15 +24,19 @@ _NO_TIMESTAMP = -1
 
 
 def copy_records(
-    topic: Topic, schema: Mapping[str, Any], schema_id: int, given: Sequence[Any]
+    topic: Topic, schema: Mapping[str, Any], schema_id: int, given: Sequence[Any], partitions: int
 ) -> tuple[list[EncodedEvent], list[InvalidEvent]]:
     """Return the events and the dead letters that result from records in one partition of a topic's source.
+
+    ``partitions`` are those of the topic itself.
 
     Raises:
         SchemaError: a record cannot be written in the format of the source.
     """
     assert topic.source is not None
-    record_format = _JsonValues() if topic.source.format == "json" else _RegisteredValues()
+    has_schema = any(isinstance(item, ExternalRecord) and item.schema for item in given)
+    is_json = topic.source.format == "json" or (topic.source.format == "debezium" and not has_schema)
+    record_format = _JsonValues() if is_json else _RegisteredValues()
     records = []
     for offset, item in enumerate(given):
         record = item if isinstance(item, ExternalRecord) else ExternalRecord(item)
@@ -48,7 +52,7 @@ def copy_records(
     converter = Converter(topic, schema, record_format, schema_id)
     conversion = converter.convert(columns_of(topic.source.topic, 0, records, len(records)))
     invalid = [InvalidEvent(given[error.row], error.error_type, error.message) for error in conversion.errors]
-    copies = conversion.events
+    copies = conversion.events.spread_over(partitions)
     return pair_records(decode_events(copies.values, schema), copies.keys, copies.values, copies.time), invalid
 
 

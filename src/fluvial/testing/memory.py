@@ -105,7 +105,9 @@ class Deployment:
             raise PipelineError(what, hint=f"give the events as a dict by topic: {', '.join(sources)}")
         return topic
 
-    def read_inputs(self, inputs: Mapping[Any, TopicInput]) -> tuple[dict[str, list[EncodedEvent]], list[InvalidEvent]]:
+    def read_inputs(
+        self, inputs: Mapping[Any, TopicInput], partitions: int = PARTITIONS
+    ) -> tuple[dict[str, list[EncodedEvent]], list[InvalidEvent]]:
         """Return the events of each topic, and the external records that cannot be copied.
 
         ``inputs`` are by the name of a table, an event topic or its external source; None stands for the only event topic.
@@ -125,7 +127,7 @@ class Deployment:
 
             records = list_items(given, name)
             for copy in copies:
-                copied, rejected = copy_records(copy, self.schemas[copy.name], self.ids[copy.name], records)
+                copied, rejected = copy_records(copy, self.schemas[copy.name], self.ids[copy.name], records, partitions)
                 events.setdefault(copy.name, []).extend(copied)
                 invalid += rejected
         return events, invalid

@@ -93,7 +93,9 @@ class ViewChecks:
                     batch, _ = factory.new_stage(table.topic, partition).validate(records)
                     rows = np.flatnonzero(batch.kind == EVENT)
                     reference.add_records(
-                        table.name, events_to_arrow(table, batch.events, rows, reference.schema_of(table.name))
+                        table.name,
+                        events_to_arrow(table, batch.events, rows, reference.schema_of(table.name)),
+                        partition,
                     )
             texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
             return list_rows(reference.compute(view.name, texts))

@@ -14,13 +14,13 @@ import pyarrow as pa
 from fluvial.avro.sql_types import TOMBSTONE
 from fluvial.declare.views import SqlTable, View
 from fluvial.plan.views.database import quote_name
+from fluvial.verify.change_data_reference import ARRIVAL, PARTITION, select_current_arrivals
 
 Row = Sequence[Any]
 
 # Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
 RELATIVE_TOLERANCE = 1e-9
 ABSOLUTE_TOLERANCE = 1e-12
-_ARRIVAL = "__arrival"
 
 
 class ViewReference:
@@ -33,9 +33,11 @@ class ViewReference:
         self._connection = connection
         self._batch_numbers = count()
         for table in tables:
-            columns = ", ".join(f"{quote_name(column.name)} {column.type}" for column in table.columns)
+            columns = ", ".join(
+                f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *table.origin_columns)
+            )
             self._execute(
-                f"CREATE TEMP TABLE {_log_of(table.name)} ({columns}, {_ARRIVAL} BIGINT, {TOMBSTONE} BOOLEAN)"
+                f"CREATE TEMP TABLE {_log_of(table.name)} ({columns}, {ARRIVAL} BIGINT, {PARTITION} INTEGER, {TOMBSTONE} BOOLEAN)"
             )
             self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {_select_current_rows(table)}")
         for view in views:
@@ -44,16 +46,16 @@ class ViewReference:
     def schema_of(self, table_name: str) -> pa.Schema:
         """Return the schema of a table's records: its columns and `TOMBSTONE`."""
         return (
-            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE {_ARRIVAL} LIMIT 0")
+            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({ARRIVAL}, {PARTITION}) LIMIT 0")
             .to_arrow_table()
             .schema
         )
 
-    def add_records(self, table_name: str, records: pa.Table) -> None:
+    def add_records(self, table_name: str, records: pa.Table, partition: int = 0) -> None:
         """Append records, those of each partition in the order of the log. Columns that they lack are null."""
         arrivals = pa.array((next(self._batch_numbers) << 32) + np.arange(len(records)))
-        self._connection.register("__records", records.append_column(_ARRIVAL, arrivals))
-        self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records")
+        self._connection.register("__records", records.append_column(ARRIVAL, arrivals))
+        self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {PARTITION}")
         self._connection.unregister("__records")
 
     def compute(self, view_name: str, text_columns: Iterable[str] = ()) -> pa.Table:
@@ -77,19 +79,22 @@ def _log_of(table_name: str) -> str:
 
 def _select_current_rows(table: SqlTable) -> str:
     """Return the query for the newest version of each primary key, or the first event of each identity."""
-    records = f"SELECT * EXCLUDE ({_ARRIVAL}, {TOMBSTONE}) FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
+    columns = ", ".join(quote_name(column.name) for column in table.columns)
+    records = f"SELECT {columns} FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
     if table.primary_key:
         key = ", ".join(map(quote_name, table.primary_key))
-        order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, _ARRIVAL))
+        order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, ARRIVAL))
         exists = " AND ".join(f"{quote_name(name)} IS NOT true" for name in (TOMBSTONE, table.deleted) if name)
+        if table.origin_columns:
+            return f"{records} WHERE {exists} AND {ARRIVAL} IN ({select_current_arrivals(_log_of(table.name), key)})"
         # A tombstone without a version deletes whatever precedes it in the log.
         has_no_version = " AND ".join([TOMBSTONE, *(f"{quote_name(name)} IS NULL" for name in table.version)])
-        exists += f" AND {_ARRIVAL} > max(if({has_no_version}, {_ARRIVAL}, -1)) OVER (PARTITION BY {key})"
+        exists += f" AND {ARRIVAL} > max(if({has_no_version}, {ARRIVAL}, -1)) OVER (PARTITION BY {key})"
         return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
     if not table.identity:
         return records
     parts = [quote_name(part) if isinstance(part, str) else _first_value(part) for part in table.identity]
-    is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {_ARRIVAL}) = 1"
+    is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {ARRIVAL}) = 1"
     return f"{records} QUALIFY {' OR '.join([is_first, *(f'{part} IS NULL' for part in parts)])}"
 
 

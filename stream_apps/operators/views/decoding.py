@@ -17,7 +17,9 @@ def events_to_arrow(table: SqlTable, events: EventColumns, rows: I64, schema: pa
     """Return the events in some ascending rows, with the columns and types of a schema, which may include `TOMBSTONE`."""
     if not len(schema):
         return pa.table({"": pa.nulls(len(rows))}).select([])
-    declared = {column.name: column for column in (*table.columns, SqlColumn(TOMBSTONE, "BOOLEAN"))}
+    declared = {
+        column.name: column for column in (*table.columns, *table.origin_columns, SqlColumn(TOMBSTONE, "BOOLEAN"))
+    }
     arrays = []
     for field in schema:
         column = _read_column(table, events, declared[field.name])

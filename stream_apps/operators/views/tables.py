@@ -6,13 +6,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.avro.sql_types import TOMBSTONE
+from fluvial.avro.sql_types import ORIGIN_TYPES, TOMBSTONE
 from fluvial.columnar.records import I64, Mask
 from fluvial.declare.views import SqlTable
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access
+from fluvial.stream_apps.operators.views.change_data import SKIPS_TOMBSTONE, apply_change_data
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,
     REMOVED,
+    consolidate,
     keys_of,
     numbers_of,
     starts_of,
@@ -47,11 +49,14 @@ class StoredTable:
     def __init__(self, table: SqlTable, fields: Sequence[str], workspace: Workspace, partition: int) -> None:
         self.declared = table
         self._partition = partition
-        types = _KEY_TYPES | {column.name: column.type for column in table.columns}
+        types = _KEY_TYPES | {column.name: column.type for column in (*table.columns, *table.origin_columns)}
         if table.primary_key:
-            fields = [*fields, TOMBSTONE]
+            fields = [*fields, TOMBSTONE, *(column.name for column in table.origin_columns)]
             types[TOMBSTONE] = "BOOLEAN"
         self.schema = workspace.schema_of(fields, types)
+        if table.origin_columns:
+            fields = [*fields, SKIPS_TOMBSTONE]
+            types[SKIPS_TOMBSTONE] = "BOOLEAN"
         # Events without an identity are never looked up.
         is_by_time = not table.primary_key and (not table.identity or table.time in table.identity)
         self.store = Store(workspace, workspace.schema_of([*_KEY_TYPES, *fields], types), is_by_time=is_by_time)
@@ -121,6 +126,8 @@ class StoredTable:
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 + self._partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
+        if table.origin_columns:
+            return self._without_deleted(consolidate(pa.concat_tables(apply_change_data(self.store, records))))
         stored = self.store.read(Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids)))
         versions = pa.concat_tables([stored, records.select(stored.schema.names)])
         # The sort is stable, so the last of equal versions is the last in the log.
@@ -139,7 +146,8 @@ class StoredTable:
 
     def _without_deleted(self, changes: pa.Table) -> pa.Table:
         is_deleted = pc.or_(changes[TOMBSTONE], changes[self.declared.deleted or TOMBSTONE].fill_null(False))
-        return changes.drop_columns([TOMBSTONE]).filter(pc.invert(is_deleted))
+        hidden = [TOMBSTONE, SKIPS_TOMBSTONE, *ORIGIN_TYPES] if self.declared.origin_columns else [TOMBSTONE]
+        return changes.drop_columns(hidden).filter(pc.invert(is_deleted))
 
     def _find_buried(self, versions: pa.Table, order: I64, newest: I64, first_record: int) -> Mask:
         """Return after which newest versions the log has a tombstone without a version, which deletes all before it."""

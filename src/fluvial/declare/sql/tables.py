@@ -96,6 +96,8 @@ def _check_changing_table(table: SqlTable, options: Mapping[str, Option]) -> Non
         options["identity"].location.refuse(
             "a table with a primary key has no identity", "remove identity, or the PRIMARY KEY if rows never change"
         )
+    if table.origin_columns and "version" in options:
+        options["version"].location.refuse("the database's log is the version of change data", "remove version")
     if table.key and table.key not in table.primary_key:
         options["key"].location.refuse(
             f"{table.key} is not in the primary key, so the versions of a row would be in several partitions",

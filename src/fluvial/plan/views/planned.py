@@ -130,7 +130,8 @@ class PlannedView:
     def digest(self) -> str:
         """A digest of the plan. Formatting, comments and columns of tables that it does not read have no influence."""
         tables = [
-            (t.name, t.key, t.time, t.identity, t.primary_key, t.version, t.deleted) for t in self.tables.values()
+            (t.name, t.key, t.time, t.identity, t.primary_key, t.version or t.origin_columns, t.deleted)
+            for t in self.tables.values()
         ]
         stored = [
             (table.name, column.name, column.type)

@@ -42,7 +42,7 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         PipelineError: a table cannot have the type of a column.
     """
     time = _event_time(table)
-    fields = [_as_field(table, column) for column in table.columns]
+    fields = [_as_field(table, column) for column in (*table.columns, *table.origin_columns)]
     if time is not None:
         fields.append({"name": MICROS, "type": "int", "default": 0, "doc": f"The microseconds after {time}: 0 to 999."})
     if table.primary_key:
@@ -111,8 +111,8 @@ def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
     avro_type = _parse_type(column).as_avro(f"{NAMESPACE}.{table.name}.{column.name}_type")
     if column.name == _event_time(table):
         avro_type["logicalType"] = avro_type["logicalType"].replace("micros", "millis")
-    # A deletion has only the primary key.
+    # A deletion has only the primary key, and a truncation not even that.
     is_optional = column.name not in table.primary_key if table.primary_key else column.is_nullable
-    if is_optional:
+    if is_optional or table.origin_columns:
         return {"name": column.name, "type": ["null", avro_type], "default": None, SQL_TYPE: column.type}
     return {"name": column.name, "type": avro_type, SQL_TYPE: column.type}

@@ -26,6 +26,7 @@ from fluvial.engine.hashing import hash_spans
 from fluvial.errors import AuditError
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.producers.external.copier import TRANSACTION_SECONDS
+from fluvial.producers.external.truncations import find_truncations
 
 MEMORY_LIMIT = "1GB"
 TRANSACTION_MS = int(1_000 * TRANSACTION_SECONDS)
@@ -173,7 +174,9 @@ class CopyComparison:
         data = Spans(values.buffer, values.start + FRAME, np.maximum(values.length - FRAME, 0))
         columns = [partition, events.offset, events.time, keys, keys ^ hash_spans(data, seed=1), *further_columns]
         batch = pa.table({f"column{i}": np.full(len(events), column) for i, column in enumerate(columns)})
-        self._database.from_arrow(batch).insert_into(table)
+        # The copy has a truncation once in each partition, under other keys.
+        is_compared = ~find_truncations(events.keys)
+        self._database.from_arrow(batch.filter(is_compared)).insert_into(table)
 
 
 @contextmanager

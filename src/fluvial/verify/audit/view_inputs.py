@@ -86,7 +86,9 @@ class TableInput:
                 )
                 rows = np.flatnonzero((batch.kind == EVENT) & (batch.offset >= first))
                 if len(rows):
-                    reference.add_records(self._table.name, events_to_arrow(self._table, batch.events, rows, schema))
+                    reference.add_records(
+                        self._table.name, events_to_arrow(self._table, batch.events, rows, schema), fetched.partition
+                    )
                 count += len(rows)
                 meter.add(len(records))
         meter.finish()

@@ -1,0 +1,34 @@
+"""Debezium's records through copier, worker, sink and Cassandra."""
+
+import json
+import runpy
+
+import pytest
+
+from support.change_data import SHOP_SQL, SOURCE, count_rows, read_postgresql_results, read_recording
+from support.other_systems import source_topic
+from support.view_deployments import deployed_views
+
+pytestmark = [pytest.mark.integration, pytest.mark.extended]
+
+
+def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_settings, tmp_path):
+    _, before_truncation, *_, final = read_postgresql_results()
+    with (
+        source_topic(cluster_settings.kafka, 3) as source,
+        deployed_views(cluster_settings, tmp_path, SHOP_SQL.replace(SOURCE, source.name)) as views,
+    ):
+        producer = source.producer()
+        # The second round repeats the first, like a connector that has lost its offsets.
+        for result in (before_truncation, final):
+            for record in read_recording()[: result["records"]]:
+                producer.produce(source.name, *(part and json.dumps(part) for part in (record.value, record.key)))
+            assert producer.flush(60) == 0
+            views.catch_up()
+            for view in ("revenue", "customer_total"):
+                assert count_rows(views.read(view).to_pylist()) == count_rows(result[view])
+        views.commands.run("audit", "--recompute")
+
+        (tmp_path / "inferred.py").write_text(views.commands.run("infer", source.name).out)
+        [table] = runpy.run_path(str(tmp_path / "inferred.py"))["DECLARATION"].tables
+        assert (table.primary_key, table.source.format) == (("id",), "debezium")

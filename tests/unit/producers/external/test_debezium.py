@@ -1,0 +1,253 @@
+"""A table with Debezium's change data has the rows of the database."""
+
+import base64
+import io
+import json
+import random
+from datetime import date
+from decimal import Decimal
+from functools import cache
+
+import fastavro
+import numpy as np
+import pytest
+from google.protobuf import message_factory
+
+from fluvial import Declaration
+from fluvial.avro.decoder import Decoder
+from fluvial.avro.schema import StaticSchemas
+from fluvial.errors import PipelineError
+from fluvial.plan.views.nodes import SIGN
+from fluvial.plan.views.table_schemas import table_schema, table_topic
+from fluvial.producers.external.avro_format import AvroFormat
+from fluvial.producers.external.change_inference import suggest_change_table
+from fluvial.producers.external.conversion import Converter
+from fluvial.producers.external.detected_format import DetectedFormat
+from fluvial.producers.external.json_format import JsonFormat
+from fluvial.producers.external.protobuf_format import ProtobufFormat
+from fluvial.producers.table_text import format_table
+from fluvial.stream_apps.operators.views.decoding import events_to_arrow
+from fluvial.stream_apps.operators.views.tables import StoredTable
+from fluvial.testing import ExternalRecord, run
+from fluvial.transport.messages import PlainRecord
+from fluvial.verify.view_reference import ViewReference
+from support.batches import framed
+from support.change_data import (
+    SHOP_SQL,
+    SOURCE,
+    change_event,
+    count_rows,
+    read_postgresql_results,
+    read_recording,
+    without_schema,
+)
+from support.dataflows import reference_database, shared_workspace
+from support.external import source_records
+from support.protobuf import compile_file
+
+ORDER_COLUMNS = """customer TEXT NOT NULL, country TEXT, status TEXT, amount DECIMAL(12, 2), ordered TIMESTAMPTZ,
+due DATE, packed TIMESTAMP, note TEXT"""
+TOMBSTONE = ExternalRecord(None, {"id": 1})
+UNAVAILABLE = "__debezium_unavailable_value"
+
+
+@cache
+def declare(columns="x INT", options=""):
+    sql = f"CREATE TABLE t (id BIGINT PRIMARY KEY, {columns}) WITH (external = 'db.t', format = 'debezium', {options});"
+    return Declaration.from_sql(sql).tables[0]
+
+
+def as_records(given):
+    def encode(part):
+        return json.dumps(part).encode() if isinstance(part, dict) else part
+
+    records = [item if isinstance(item, ExternalRecord) else ExternalRecord(item) for item in given]
+    return source_records([PlainRecord(n, 1, encode(one.key), encode(one.value)) for n, one in enumerate(records)])
+
+
+def read_table(table, given, record_format=None, batch_size=4):
+    """Return the rows, on which a worker and the reference must agree, and the messages of the dead letters."""
+    schema = table_schema(table)
+    conversion = Converter(table_topic(table), schema, record_format or JsonFormat(), 1).convert(as_records(given))
+    events = Decoder(schema, StaticSchemas({1: schema})).decode(source_records(conversion.events.values.tolist()))
+    assert not events.errors
+    offsets = np.arange(len(conversion.events))
+    names = [column.name for column in table.columns]
+    stored = StoredTable(table, names, shared_workspace(), 0)
+    rows = []
+    for first in range(0, len(offsets), batch_size):
+        batch = offsets[first : first + batch_size]
+        for row in (
+            stored.apply(events_to_arrow(table, events, batch, stored.schema), batch).select([*names, SIGN]).to_pylist()
+        ):
+            (rows.append if row.pop(SIGN) > 0 else rows.remove)(row)
+    rows.sort(key=lambda row: row["id"])
+    with reference_database().cursor() as connection:
+        reference = ViewReference(connection, [table])
+        reference.add_records(table.name, events_to_arrow(table, events, offsets, reference.schema_of(table.name)))
+        assert reference.compute(table.name).sort_by("id").to_pylist() == rows
+    return rows, [error.message for error in conversion.errors]
+
+
+def change(operation, lsn, **source):
+    return change_event(operation, None if operation == "t" else {"id": 1, "x": lsn}, lsn, **source)
+
+
+@pytest.mark.parametrize("result", read_postgresql_results(), ids=lambda result: result["name"])
+def test_the_recording_gives_the_rows_of_postgresql_with_and_without_schemas(result):
+    records = read_recording()[: result["records"]]
+    for given in (records, list(map(without_schema, records))):
+        rows, errors = read_table(declare(ORDER_COLUMNS), given)
+        assert count_rows(rows) == count_rows(result["orders"])
+        assert ["REPLICA IDENTITY FULL" in error for error in errors] == [True] * str(records).count(UNAVAILABLE)
+
+
+@pytest.mark.slow
+def test_the_views_of_the_shop_equal_those_of_postgresql():
+    result = run(Declaration.from_sql(SHOP_SQL), {SOURCE: read_recording()})
+    assert result.dead_letters == []
+    for view in ("revenue", "customer_total"):
+        assert count_rows(result.tables[view]) == count_rows(read_postgresql_results()[-1][view])
+
+
+def mysql(number, file, position):
+    return change("u", number, connector="mysql", file=file, pos=position, ts_ms=1_000)
+
+
+def sql_server(number, commit_lsn, change_lsn):
+    return change("u", number, connector="sqlserver", commit_lsn=commit_lsn, change_lsn=change_lsn, ts_ms=1_000)
+
+
+HISTORIES = {
+    "repeated update": ([change("u", 9), change("u", 16), change("u", 9)], [16]),
+    "repeated insert after a deletion": ([change("c", 1), change("d", 2), TOMBSTONE, change("c", 1)], []),
+    "repeated deletion and tombstone": ([change("d", 2), TOMBSTONE, change("c", 3), change("d", 2), TOMBSTONE], [3]),
+    "compacted deletion": ([change("c", 1), TOMBSTONE], []),
+    "deletion without an image": ([change("c", 1), ExternalRecord(change_event("d", None, 2), {"id": 1})], []),
+    "key changed by an update": (
+        [change("c", 1), change("u", 2) | {"before": {"id": 1}, "after": {"id": 2, "x": 2}}],
+        [2],
+    ),
+    "repeated truncation": ([change("t", 2), change("c", 3), change("t", 2)], [3]),
+    "truncation overtakes a row": ([change("t", 2), change("c", 1)], []),
+    "truncation overtakes a snapshot": ([change("t", 2), change("r", 2)], []),
+    "transaction open during a snapshot": ([change("r", 5), change("u", 4)], [4]),
+    "redriven snapshot": ([change("u", 6), change("r", 5)], [6]),
+    "incremental snapshot": ([change("u", 6), change("r", 5, snapshot="incremental")], [5]),
+    "new log after a failover": ([change("t", 8), change("u", 9), change("u", 1, ts_ms=10)], [1]),
+    "clock set back": ([change("u", 8), change("u", 9, ts_ms=1)], [9]),
+    "MySQL": ([mysql(1, "bin.1000000", 4), mysql(2, "bin.1000000", 20), mysql(3, "bin.999999", 90)], [2]),
+    "SQL Server": (
+        [sql_server(1, "27:0a", "27:09"), sql_server(2, "27:0b", "27:02"), sql_server(3, "27:0b", "27:01")],
+        [2],
+    ),
+    "other connector": ([change("u", 2, connector="db2"), change("u", 1, connector="db2")], [1]),
+    "truncation of another connector": ([change("t", 2, connector="db2"), change("u", 1, connector="db2")], []),
+}
+
+
+@pytest.mark.parametrize(("records", "values"), HISTORIES.values(), ids=HISTORIES)
+def test_the_newest_change_counts(records, values):
+    rows, errors = read_table(declare(), records, batch_size=1)
+    assert ([row["x"] for row in rows], errors) == (values, [])
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(40))
+def test_any_history_has_the_same_rows_however_it_is_cut(seed):
+    rng = random.Random(seed)
+    records = []
+    for number in range(60):
+        key = {"id": rng.randrange(8)}
+        event = change_event(rng.choice("ccuurrddt"), key | {"x": number}, rng.randrange(9), ts_ms=rng.randrange(9))
+        records.append(ExternalRecord(event if rng.random() < 0.8 else None, key))
+    assert read_table(declare(), records, batch_size=2) == read_table(declare(), records, batch_size=60)
+
+
+@pytest.mark.parametrize(
+    ("sql_type", "value", "options", "expected"),
+    [
+        ("DECIMAL(9, 2)", "19.90", "", Decimal("19.90")),
+        ("DECIMAL(9, 2)", {"scale": 1, "value": "Dw=="}, "", Decimal("1.5")),
+        ("DECIMAL(9, 2)", "Dw==", "logical_types = {'x': 'org.apache.kafka.connect.data.Decimal(0)'}", 15),
+        ("DATE[]", [1, None], "", [date(1970, 1, 2), None]),
+        ("INT", {"y": 3}, "fields = {'x': 'x.y'}", 3),
+    ],
+)
+def test_a_value_without_a_schema_is_read_by_the_type_of_its_column(sql_type, value, options, expected):
+    records = [change_event("c", {"id": 1, "x": value}, 1)]
+    assert read_table(declare(f"x {sql_type}", options), records) == ([{"id": 1, "x": expected}], [])
+
+
+@pytest.mark.parametrize(
+    ("sql_type", "members", "message"),
+    [
+        ("DECIMAL(9, 2)", {"after": {"id": 1, "x": "1234"}}, "may be Base64"),
+        ("TIMESTAMP", {"after": {"id": 1, "x": 253_402_214_400_000}}, "unit of this time"),
+        ("TIME", {"after": {"id": 1, "x": 1_000}}, "unit of this time"),
+        ("BLOB", {"after": {"id": 1, "x": base64.b64encode(UNAVAILABLE.encode()).decode()}}, "left out"),
+        ("TEXT[]", {"after": {"id": 1, "x": [UNAVAILABLE]}}, "left out"),
+        ("INT[]", {"after": {"id": 1, "x": list(UNAVAILABLE.encode())}}, "left out"),
+        ("INT", {"op": None}, "no change event"),
+        ("INT", {"after": '{"_id": 1}'}, "relational"),
+        ("INT", {"op": "d"}, "id is missing"),
+        ("INT", {"source": {"connector": "postgresql", "lsn": "0/16"}}, "log position"),
+    ],
+)
+def test_what_could_be_misread_is_a_dead_letter(sql_type, members, message):
+    rows, [error] = read_table(declare(f"x {sql_type}"), [change_event("c", {"id": 2}, 1), change("c", 2) | members])
+    assert rows == [{"id": 2, "x": None}]
+    assert message in error
+
+
+@pytest.mark.parametrize("options", ["version = 'x'", "where = {'x': 1}", "explode = 'x'"])
+def test_options_that_would_miss_changes_are_refused(options):
+    with pytest.raises(PipelineError, match="change data"):
+        declare(options=options)
+
+
+@pytest.mark.slow
+def test_avro_and_protobuf_are_detected_in_values_and_keys():
+    def record_type(name, **types):
+        return {"type": "record", "name": name, "fields": [{"name": field, "type": types[field]} for field in types]}
+
+    row = record_type("Value", id="long", x={"type": "int", "connect.name": "io.debezium.time.Date"})
+    source = record_type("Source", connector="string", lsn="long", ts_ms="long")
+    schemas = {1: record_type("Envelope", before=["null", row], after=["null", "Value"], source=source, op="string")}
+    schemas[2] = record_type("Key", id="long")
+    proto = """syntax = "proto3"; message Envelope {
+      message Value { int64 id = 1; int32 x = 2; }
+      message Source { string connector = 1; int64 lsn = 2; int64 ts_ms = 3; }
+      Value before = 1; Value after = 2; Source source = 3; string op = 4; }"""
+    envelope = message_factory.GetMessageClass(compile_file(proto, {}).message_types_by_name["Envelope"])
+
+    def write_avro(value, schema_id=1):
+        datum = io.BytesIO()
+        fastavro.schemaless_writer(datum, schemas[schema_id], value)
+        return framed(schema_id, datum.getvalue())
+
+    def write_protobuf(value):
+        return framed(3, b"\0" + envelope(**value).SerializeToString())
+
+    formats = {
+        "json": JsonFormat(),
+        "avro": AvroFormat(StaticSchemas(schemas)),
+        "protobuf": ProtobufFormat(lambda _: (proto, {})),
+    }
+    detected = DetectedFormat({1: "AVRO", 2: "AVRO", 3: "PROTOBUF"}.get, formats.get)
+    history = [("c", 0, 1), ("t", 0, 2), ("c", 1, 3), ("u", 1, 4), ("c", 1, 3), ("c", 2, 5), ("c", 3, 6), ("d", 2, 7)]
+    for write in (write_avro, write_protobuf):
+        records = [write(change_event(operation, {"id": key, "x": lsn}, lsn)) for operation, key, lsn in history]
+        records.append(ExternalRecord(None, write_avro({"id": 3}, 2)))
+        assert read_table(declare("x DATE"), records, detected) == ([{"id": 1, "x": date(1970, 1, 5)}], [])
+
+
+def test_the_suggested_table_has_the_rows_of_postgresql():
+    suggestion = suggest_change_table(SOURCE, JsonFormat(), [as_records(read_recording())], None)
+    [table] = Declaration.from_sql(format_table(suggestion.table)).tables
+    assert (table.name, table.primary_key, suggestion.total) == ("orders", ("id",), "amount")
+    assert count_rows(read_table(table, read_recording())[0]) == count_rows(read_postgresql_results()[-1]["orders"])
+
+
+def test_no_table_is_suggested_without_a_key():
+    assert suggest_change_table(SOURCE, JsonFormat(), [as_records([change("c", 1)])], None) is None
