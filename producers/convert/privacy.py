@@ -111,7 +111,7 @@ def privacy_rules(
         SettingsError: a field does not exist, or it can be neither replaced nor removed.
     """
     by_name = {f.name: f for f in fields}
-    hidden, gone = _fields_of_topic(pseudonyms, topic), _fields_of_topic(dropped, topic)
+    hidden, gone = fields_of_topic(pseudonyms, topic), fields_of_topic(dropped, topic)
     for name in (*hidden, *gone):
         if name not in by_name:
             raise SettingsError(f"{topic}:{name}: no such field", hint=f"fields are {', '.join(by_name)}")
@@ -174,7 +174,8 @@ def _create_key_file(path: Path) -> None:
         temporary.unlink(missing_ok=True)
 
 
-def _fields_of_topic(setting: str, topic: str) -> tuple[str, ...]:
+def fields_of_topic(setting: str, topic: str) -> tuple[str, ...]:
+    """Return the fields of one topic in a setting of the form ``topic:field,topic:field``."""
     pairs = [p.strip().rpartition(":") for p in setting.split(",") if p.strip()]
     for place, _, name in pairs:
         if not place or not name:

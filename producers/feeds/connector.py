@@ -11,11 +11,13 @@ import time
 from collections import Counter, OrderedDict
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
 from fluvial.errors import FluvialError
 from fluvial.producers.feeds.messages import ALL_POSTS, UNKNOWN, FeedMessage
+from fluvial.producers.feeds.post_table import as_row
 from fluvial.producers.feeds.sources import FeedBrokenError, FeedSource
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch
 from fluvial.settings import KafkaSettings
@@ -71,11 +73,11 @@ class FeedConnector:
 
     A cursor is stored only after Kafka has acknowledged everything before it. Messages that a feed repeats are
     recognised here as long as they are in memory, and later by workers, by ``post_id``. ``counts`` has the keys post,
-    deletion, other, unreadable, rejected, repeated, reconnected, gaps. ``problem`` is the reason why no messages
+    edit, deletion, other, unreadable, rejected, repeated, reconnected, gaps. ``problem`` is the reason why no messages
     arrive, or None.
 
     ``deletions`` has one entry per pseudonym key, the current one last: the author of a deleted account has another
-    pseudonym with each key.
+    pseudonym with each key. So has ``table``, if a changing table also gets the posts, edits and deletions.
     """
 
     def __init__(
@@ -86,12 +88,14 @@ class FeedConnector:
         publisher: Publisher,
         cursors: FeedCursors,
         *,
+        table: Sequence[EventValidator] = (),
         retry_seconds: tuple[float, float] = RETRY_SECONDS,
         clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
         self._source = source
         self._posts = posts
         self._deletions = deletions
+        self._table = table
         self._publisher = publisher
         self._cursors = cursors
         self._clock_ms = clock_ms
@@ -167,6 +171,12 @@ class FeedConnector:
         accounts = [f for f in gone if f.fields["post_id"].endswith(ALL_POSTS)]
         for earlier in self._deletions[:-1]:
             await self._publish_events(earlier, accounts)
+        edits = [message for message in batch if message.kind == "edit"]
+        if self._table:
+            accepted = [message for message in (*posts, *gone) if _name(message) in self._recent]
+            await self._publish_rows(accepted, edits, accounts)
+        elif edits:
+            self.counts["other"] += len(edits)
         for f in batch:
             if f.kind in ("other", "unreadable"):
                 self.counts[f.kind] += 1
@@ -180,23 +190,42 @@ class FeedConnector:
             await self._cursors.write(self._source.label, after)
         return after
 
+    async def _publish_rows(
+        self, messages: list[FeedMessage], edits: list[FeedMessage], accounts: list[FeedMessage]
+    ) -> None:
+        """Write to the table. ``accounts`` are those of the posts and deletions in ``messages`` that delete an account."""
+        *earlier_validators, validator = self._table
+        self._count_rejected(messages, await self._publish_events(validator, messages))
+        self._count("edit", edits, await self._publish_events(validator, edits))
+        for number, earlier in enumerate(earlier_validators):
+            # Each pseudonym of the author needs a row, and so a primary key, of its own.
+            renamed = [
+                replace(account, fields={**account.fields, "post_id": f"{number}/{account.fields['post_id']}"})
+                for account in accounts
+            ]
+            await self._publish_events(earlier, renamed)
+
     async def _publish_events(self, validator: EventValidator, found: list[FeedMessage]) -> ValidatedBatch | None:
         """Publish messages, and return when Kafka has acknowledged them."""
         if not found:
             return None
-        events = [self._complete_fields(f) for f in found]
+        events = [as_row(f, validator.table.types) if validator.table else self._complete_fields(f) for f in found]
         checked = await asyncio.to_thread(validator.from_objects, events, self._clock_ms())
         await (await self._publisher.publish(checked.topic, checked.keys, checked.values))
         return checked
 
     def _count(self, kind: str, found: list[FeedMessage], checked: ValidatedBatch | None) -> None:
+        if checked is not None:
+            self.counts[kind] += checked.accepted
+        self._count_rejected(found, checked)
+
+    def _count_rejected(self, messages: list[FeedMessage], checked: ValidatedBatch | None) -> None:
         if checked is None:
             return
-        self.counts[kind] += checked.accepted
         self.counts["rejected"] += len(checked.rejected)
         for r in checked.rejected:
             self._count_reason(r.reason)
-            self._recent.pop(_name(found[r.index]), None)  # it may be corrected and sent again
+            self._recent.pop(_name(messages[r.index]), None)  # it may be corrected and sent again
 
     def _count_reason(self, reason: str) -> None:
         self.reasons[reason if reason in self.reasons or len(self.reasons) < MAX_REASONS else "others"] += 1

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from fluvial.parsing.timestamps import EPOCH, ms_from_datetime
 from fluvial.producers.convert.hashtags import hashtags_in_text, normalise_hashtags
 
-Kind = Literal["post", "deletion", "other", "unreadable", "gap"]
+Kind = Literal["post", "edit", "deletion", "other", "unreadable", "gap"]
 # The name of the edited section in the comment of an edit.
 SECTION = re.compile(r"/\*.*?\*/")
 # The author of a deleted post if a feed does not name it.
@@ -27,6 +27,8 @@ GAP_MS = 60_000
 @dataclass(frozen=True, slots=True)
 class FeedMessage:
     """One message of a feed: its kind, its fields (of SocialPost or PostDeletion), and the cursor after it.
+
+    An "edit" has the fields of the post after it, and the time at which it was ``changed``.
 
     A "gap" is not a message. It means that the feed lacks earlier messages; ``reason`` describes them.
     """
@@ -62,7 +64,7 @@ def parse_jetstream(message: Any) -> FeedMessage:
         known = {"post_id": f"{author}/{commit['rkey']}", "author_id": author, "network": "bluesky"}
         if commit["operation"] == "delete":
             return FeedMessage("deletion", cursor, {**known, "event_time": ms_from_datetime(seen)})
-        if commit["operation"] != "create":
+        if commit["operation"] not in ("create", "update"):
             return FeedMessage("other", cursor, {})
         record = commit["record"]
         facets = [f for facet in record.get("facets") or () for f in facet.get("features") or ()]
@@ -74,6 +76,8 @@ def parse_jetstream(message: Any) -> FeedMessage:
             "language": languages[0], "hashtags": normalise_hashtags([*tags, *(record.get("tags") or ())]),
             "reply_to": _post_id(((record.get("reply") or {}).get("parent") or {}).get("uri")),
         }  # fmt: skip
+        if commit["operation"] == "update":
+            return FeedMessage("edit", cursor, post | {"changed": ms_from_datetime(seen)})
         return FeedMessage("post", cursor, post)
     except (KeyError, TypeError, ValueError, AttributeError, OverflowError) as e:
         return FeedMessage("unreadable", None, {}, _parse_error(e))
@@ -99,13 +103,13 @@ def parse_jetstream2(message: Any) -> FeedMessage:
 
 
 def parse_mastodon(event: str, data: Any, cursor: str | None, host: str) -> FeedMessage:
-    """Parse an event of Mastodon's streaming API: ``update`` is a post, ``delete`` has the id of a deleted post."""
+    """Parse an event of Mastodon's streaming API: ``update`` is a post, ``status.update`` an edit, ``delete`` has an id."""
     try:
         if event == "delete":
             now = ms_from_datetime(datetime.now(UTC))
             fields = {"post_id": f"{host}/{data}", "author_id": UNKNOWN, "network": "mastodon", "event_time": now}
             return FeedMessage("deletion", cursor, fields)
-        if event != "update":
+        if event not in ("update", "status.update"):
             return FeedMessage("other", cursor, {})
         reply = data.get("in_reply_to_id")
         name = data["account"]["acct"]  # a server omits its own name for local accounts
@@ -115,6 +119,8 @@ def parse_mastodon(event: str, data: Any, cursor: str | None, host: str) -> Feed
             "hashtags": normalise_hashtags([t["name"] for t in data.get("tags") or ()]),
             "reply_to": None if reply is None else f"{host}/{reply}",
         }  # fmt: skip
+        if event == "status.update":
+            return FeedMessage("edit", cursor, post | {"changed": data.get("edited_at") or data["created_at"]})
         return FeedMessage("post", cursor, post)
     except (KeyError, TypeError, ValueError, AttributeError) as e:
         return FeedMessage("unreadable", cursor, {}, _parse_error(e))

@@ -283,6 +283,7 @@ def feed(
         int, typer.Option(min=1, max=2, help="bluesky: the Jetstream version; 2 is subscribeEvents.")
     ] = 1,
     name: Annotated[str | None, typer.Option(help="The cursor's name, if there are several feeds of one kind.")] = None,
+    table: Annotated[str | None, typer.Option(help="A SQL table that also gets posts, edits and deletions.")] = None,
     http_port: HttpPortOption = None,
 ) -> None:
     """Publish the posts and deletions of a social feed.
@@ -305,7 +306,7 @@ def feed(
         kind, name=name, url=url, token=token, path=file, command=command, cursor_field=cursor_field,
         jetstream=2 if jetstream == 2 else 1, contact=contact,
     )  # fmt: skip
-    feeder = asyncio.run(run_feed(settings, load_catalog(settings), source, _progress()))
+    feeder = asyncio.run(run_feed(settings, load_catalog(settings), source, _progress(), table))
     _summary(feeder.counts, feeder.reasons)
 
 
@@ -328,6 +329,7 @@ def _summary(counts: "Counter[str]", reasons: "Counter[str]") -> None:
         f"{counts['post']:,} posts and {counts['deletion']:,} deletions acknowledged; {counts['rejected']:,} rejected, "
         f"{counts['unreadable']:,} unreadable, {counts['repeated']:,} repeated, {counts['other']:,} of other kinds; "
         f"{counts['reconnected']:,} reconnections, {counts['gaps']:,} gaps"
+        + (f"; {counts['edit']:,} edits" if counts["edit"] else "")
     )
     for reason, n in reasons.most_common(10):
         typer.echo(f"  {n:,} × {reason}", err=True)

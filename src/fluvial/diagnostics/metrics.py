@@ -147,7 +147,7 @@ GATEWAY_TIMES_REPLACED = _metric("fluvial_gateway_times_replaced_total", "counte
 GATEWAY_SPARKPLUG_GAPS = _metric("fluvial_gateway_sparkplug_gaps_total", "counter", "messages", "gateway", "Missing Sparkplug sequence numbers.")
 GATEWAY_SPARKPLUG_WAITING = _metric("fluvial_gateway_sparkplug_waiting", "gauge", "messages", "gateway", "Sparkplug data messages that wait for a birth message with their aliases.")
 
-FEED_POSTS = _metric("fluvial_feed_posts_total", "counter", "records", "feed", "Messages of a feed by outcome: post, deletion, other, unreadable, rejected, repeated.", "feed outcome")
+FEED_POSTS = _metric("fluvial_feed_posts_total", "counter", "records", "feed", "Messages of a feed by outcome: post, edit, deletion, other, unreadable, rejected, repeated.", "feed outcome")
 FEED_BREAKS = _metric("fluvial_feed_breaks_total", "counter", "", "feed", "Interruptions by kind: reconnected (the connection was lost) and gaps (messages are missing between the stored cursor and the position at which the feed resumed).", "feed kind")
 
 REPLAY_DONE = _metric("fluvial_replay_done", "gauge", "records", "replay", "Progress of a step: records read from a partition, rows compared or written.", "step")

@@ -15,9 +15,10 @@ from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import PublishError, SettingsError
 from fluvial.monitoring.health import monitored
 from fluvial.plan.graph import Catalog
-from fluvial.producers.convert.privacy import DELETIONS, check_private_fields, pseudonym_keys
+from fluvial.producers.convert.privacy import DELETIONS, check_private_fields, fields_of_topic, pseudonym_keys
 from fluvial.producers.event_topics import EventTopic, event_fields, event_topic
 from fluvial.producers.feeds.connector import CURSORS_TOPIC, FeedConnector, FeedCursors
+from fluvial.producers.feeds.post_table import find_post_table
 from fluvial.producers.feeds.sources import EventStreamSource, FeedSource, JetstreamSource, NdjsonSource
 from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import event_clock
@@ -84,15 +85,22 @@ def source_of(
 
 
 async def run_feed(
-    settings: Settings, catalog: Catalog, source: FeedSource, report: Callable[[Counter[str]], None]
+    settings: Settings,
+    catalog: Catalog,
+    source: FeedSource,
+    report: Callable[[Counter[str]], None],
+    table_name: str | None = None,
 ) -> FeedConnector:
     """Publish a feed until SIGINT or SIGTERM, or until the source ends; return the feeder with its counts.
+
+    ``table_name`` is that of a changing table that also gets the posts, edits and deletions.
 
     Raises:
         FluvialError: Kafka or the registry does not answer, or Kafka did not acknowledge records.
     """
     check_private_fields(settings.gateway, catalog)
     with stop_on_signal() as stop, Registry(settings.registry) as registry:
+        table = await asyncio.to_thread(table_validators, settings, catalog, registry, table_name) if table_name else []
         await asyncio.to_thread(_create_topics, settings.kafka)
         posts, deletions = await asyncio.to_thread(feed_validators, settings, catalog, registry)
         counted = await asyncio.to_thread(partition_counts, settings.kafka, {settings.kafka.topic(POSTS_TOPIC)})
@@ -101,7 +109,7 @@ async def run_feed(
         # again.
         async with Publisher(settings.kafka, gapless=True) as publisher:
             cursors = FeedCursors(settings.kafka, publisher)
-            feeder = FeedConnector(source, posts, deletions, publisher, cursors, clock_ms=clock_ms)
+            feeder = FeedConnector(source, posts, deletions, publisher, cursors, table=table, clock_ms=clock_ms)
             async with monitored(
                 settings.watch, "feed", lambda: feeder.problem, lambda: feed_metrics(source.label, feeder.counts)
             ):
@@ -133,7 +141,7 @@ async def _run_connector(
 
 def feed_metrics(feed: str, counts: Mapping[str, int]) -> Iterator[MetricFamily]:
     """Yield a feeder's counts as metrics."""
-    outcomes = ("post", "deletion", "other", "unreadable", "rejected", "repeated")
+    outcomes = ("post", "edit", "deletion", "other", "unreadable", "rejected", "repeated")
     yield MetricFamily(metrics.FEED_POSTS, {(feed, o): counts[o] for o in outcomes})
     yield MetricFamily(metrics.FEED_BREAKS, {(feed, kind): counts[kind] for kind in ("reconnected", "gaps")})
 
@@ -165,3 +173,15 @@ def feed_validators(
         event_validator(settings, event_topic(catalog, posts), registry, pseudonyms),
         [event_validator(settings, gone, registry, deletion_pseudonyms, key) for key in keys],
     )
+
+
+def table_validators(settings: Settings, catalog: Catalog, registry: Registry, name: str) -> list[EventValidator]:
+    """Return validators of a table of posts: one for each pseudonym key.
+
+    Raises:
+        SettingsError: see `find_post_table`.
+    """
+    gateway = settings.gateway
+    topic = find_post_table(catalog.tables, name, gateway, settings.kafka.topic(POSTS_TOPIC)).topic
+    keys = pseudonym_keys(gateway.pseudonym_keys) if fields_of_topic(gateway.pseudonyms, topic) else (None,)
+    return [event_validator(settings, event_topic(catalog, topic), registry, gateway.pseudonyms, key) for key in keys]
