@@ -13,6 +13,7 @@ from fluvial.settings import load_settings
 from fluvial.transport.connection import librdkafka_config
 
 ORDERS, PAYMENTS = "example-orders", "example-payments"
+STOCK = "example-stock"
 START = datetime(2026, 3, 2, tzinfo=ZoneInfo("Europe/Berlin"))
 # For an hour, all payments in Hamburg are declined.
 OUTAGE = START + timedelta(days=1, hours=12)
@@ -41,11 +42,31 @@ def generate_records() -> tuple[list[Record], list[Record]]:
     return orders, sorted(payments, key=lambda payment: payment["time"])
 
 
+def generate_stock_changes() -> list[Record]:
+    """Return what Debezium writes for a snapshot, a sale, a new item and a discontinued one."""
+    changes = [
+        ("r", {"store": "Berlin", "item": "tea", "pieces": 10, "price": "4.90"}),
+        ("r", {"store": "Hamburg", "item": "tea", "pieces": 40, "price": "4.90"}),
+        ("r", {"store": "Hamburg", "item": "cup", "pieces": 5, "price": "12.00"}),
+        ("u", {"store": "Hamburg", "item": "tea", "pieces": 37, "price": "4.90"}),
+        ("c", {"store": "Hamburg", "item": "pot", "pieces": 3, "price": "29.95"}),
+        ("d", {"store": "Hamburg", "item": "cup"}),
+    ]
+    return [
+        {
+            "op": operation,
+            "before" if operation == "d" else "after": row,
+            "source": {"connector": "postgresql", "lsn": lsn},
+        }
+        for lsn, (operation, row) in enumerate(changes, 1)
+    ]
+
+
 def publish() -> None:
     """Create the topics unless they exist, and write the records without keys."""
     config = librdkafka_config(load_settings().kafka)
     admin, producer = AdminClient(config), Producer(config)
-    for topic, records in zip((ORDERS, PAYMENTS), generate_records(), strict=True):
+    for topic, records in zip((ORDERS, PAYMENTS, STOCK), (*generate_records(), generate_stock_changes()), strict=True):
         if topic not in admin.list_topics(timeout=30).topics:
             admin.create_topics([NewTopic(topic, num_partitions=3)])[topic].result()
         for record in records:

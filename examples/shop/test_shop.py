@@ -1,11 +1,14 @@
 from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from pathlib import Path
 
 import pytest
 
+from fluvial import Declaration
 from fluvial.testing import run
 
 from .declaration import DECLARATION
-from .generate import OUTAGE, generate_records
+from .generate import OUTAGE, STOCK, generate_records, generate_stock_changes
 
 ORDER_RECORDS, PAYMENT_RECORDS = generate_records()
 # Tests without servers take events, as the copier makes them of the records.
@@ -50,3 +53,9 @@ def test_the_list_has_the_orders_without_a_payment_within_15_minutes(tables):
 def test_only_the_outage_is_beyond_the_bound_of_the_alert(tables):
     hours = [(row["store"], row["window_start"]) for row in tables["store_hour"] if row["unpaid"] > 3]
     assert hours == [("Hamburg", OUTAGE)]
+
+
+def test_the_value_of_the_stock_has_only_current_rows():
+    declaration = Declaration.from_sql(Path(__file__).with_name("stock.sql").read_text())
+    rows = run(declaration, {STOCK: generate_stock_changes()}).rows
+    assert {row["store"]: row["worth"] for row in rows} == {"Berlin": 49, "Hamburg": Decimal("271.15")}

@@ -54,7 +54,8 @@ def check_page(settings: Settings, folder: Path) -> None:
     if CHROMIUM is None:
         return
     errors: list[str] = []
-    settings = configured(settings, worker={"declarations": str(folder / settings.worker.declarations)})
+    declarations = ",".join(str(folder / name) for name in settings.worker.declarations.split(","))
+    settings = configured(settings, worker={"declarations": declarations})
     with served_api(settings) as url, sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=list(ARGUMENTS), timeout=120_000)
         page = browser.new_page(viewport={"width": 390, "height": 844})
