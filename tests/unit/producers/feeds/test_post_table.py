@@ -43,6 +43,7 @@ def test_the_view_of_the_guide_counts_only_current_posts(tmp_path):
     catalog = Catalog([declaration])
     keys = tmp_path / "keys"
     settings = configured(load_settings(environ={}), gateway={"pseudonyms": "posts:author_id", "pseudonym_keys": keys})
+    registry = SimpleNamespace(schema_id=lambda *_: 1, by_id=lambda _: catalog.schema_of("posts"))
     publisher = HeldPublisher()
 
     def feed(*messages):
@@ -51,7 +52,7 @@ def test_the_view_of_the_guide_counts_only_current_posts(tmp_path):
                 yield message
 
         source = SimpleNamespace(label="test", endless=False, messages=read_messages)
-        table = table_validators(settings, catalog, SimpleNamespace(schema_id=lambda *_: 1), "posts")
+        table = table_validators(settings, catalog, registry, "posts")
         connector = FeedConnector(
             source, event_validator("social.posts"), [deletions()], publisher, MemoryCursors(publisher), table=table
         )
