@@ -104,7 +104,7 @@ class StageOutput:
     records: int = 0
     # Rows to delete, as `encoding.encode_deletions` takes them.
     deleted: list[tuple[PlannedPipeline, dict[str, Column]]] = field(default_factory=list)
-    # Records that need no special encoding.
+    # Records for any output topic, encoded with that topic's schema. A new operator usually needs only these.
     plain: list[TopicColumns] = field(default_factory=list)
     views: list[ViewChanges] = field(default_factory=list)
     # Records for the stage's own partition.
@@ -171,7 +171,8 @@ class Operator(ABC):
 
     Attributes:
         name: that of the step.
-        fingerprint: a digest of all that gives the state its meaning. A worker refuses a checkpoint with another one.
+        fingerprint: a digest of all that gives the state its meaning, such as ``Fingerprint(digest_of(step))``. A worker
+            refuses a checkpoint with another one.
         repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
             to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
         dirty_since_ms: of a view, Kafka's timestamp of the oldest processed record that its output does not cover yet.
@@ -185,15 +186,16 @@ class Operator(ABC):
     @classmethod
     @abstractmethod
     def from_step(cls, step: Any, context: OperatorContext) -> Self:
-        """Return an operator with an empty state. ``step`` is of the class of `Step` that names this operator."""
+        """Return an operator with an empty state, its ``name`` and its ``fingerprint``. ``step`` names this class."""
 
     @abstractmethod
     def process(self, flow: Flow) -> None:
         """Update the state with ``flow.batch``, and add what is to be published to ``flow.output``.
 
-        The batch has each valid record once, in the order of offsets; it may be empty. Only those of the kind ``EVENT`` have
-        values, the others are ticks or filtered. Other operators get the same arrays, so do not change them. Report events that
-        are invalid for this operator in ``flow.rejections``: they become dead letters.
+        The batch has each valid record once, in the order of offsets; it may be empty. An event that was sent twice is two
+        records. Only those whose ``kind`` is `fluvial.engine.layout.EVENT` have values in ``events``, the others are ticks or
+        filtered. Other operators get the same arrays, so do not change them. Report events that are invalid for this operator
+        in ``flow.rejections``: they become dead letters.
         """
 
     def split(self, flow: Flow) -> Iterator[Flow]:

@@ -1,4 +1,14 @@
-"""Stages of one partition with their log, for tests of restarts and of pipelines that are added later."""
+"""Stages of one partition with their log, for tests of restarts and of pipelines that are added later.
+
+This processes three events, and the others after a restart from the checkpoint::
+
+    stages = Stages(declaration)
+    log = stages.log_of(topic, events)
+    stage = stages.new(topic)
+    stage.process(fetch(stage, log, end=3))
+    stage = stages.restart(stage)
+    output = stage.process(fetch(stage, log, first=3))
+"""
 
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.pipelines import Declaration

@@ -38,7 +38,10 @@ class Step(ABC):
 
     @property
     def output_topics(self) -> tuple[str, ...]:
-        """The topics to which it publishes, apart from those for late events, dead letters and alerts."""
+        """The topics to which it publishes, apart from those for late events, dead letters and alerts.
+
+        Naming one here does not create it: it must be among the `Catalog.topics`.
+        """
         return ()
 
     @property
