@@ -69,4 +69,8 @@ def _fill_merged(levels: Sequence[list[str]]) -> list[list[str]]:
     # Long names that are only wrapped have the same words in both rows: "Temp Out", "Hi Temp".
     if set(filter(None, levels[0])) & set(levels[-1]):
         return list(levels)
-    return [*(list(accumulate(level, lambda left, cell: cell or left)) for level in levels[:-1]), levels[-1]]
+    return [*map(_fill_rightwards, levels[:-1]), levels[-1]]
+
+
+def _fill_rightwards(cells: list[str]) -> list[str]:
+    return list(accumulate(cells, lambda left, cell: cell or left))
