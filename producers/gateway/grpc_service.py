@@ -67,8 +67,9 @@ class IngestServicer(ingest_pb2_grpc.IngestServicer):
     async def Publish(self, request: Any, context: Any) -> Any:
         """Publish one batch."""
         try:
-            with self._ingest.memory.reserve(request.ByteSize()):
-                return await self._submit(request, self._grant(context), context.time_remaining())
+            size = request.ByteSize()  # only once: it serializes the request
+            with self._ingest.memory.reserve(size):
+                return await self._submit(request, size, self._grant(context), context.time_remaining())
         except BatchRejectedError as e:
             if e.retry_after_seconds is not None:
                 wait_ms = str(int(e.retry_after_seconds * 1000))
@@ -130,11 +131,12 @@ class IngestServicer(ingest_pb2_grpc.IngestServicer):
     async def _respond(self, request: Any, context: Any, taken: asyncio.Event) -> Any:
         """Return the response to a batch. ``taken`` is set when the next batch may be read."""
         try:
-            await self._ingest.wait_for_capacity(self._grant(context), _event_count(request), request.ByteSize())
+            size = request.ByteSize()
+            await self._ingest.wait_for_capacity(self._grant(context), _event_count(request), size)
             taken.set()
-            with self._ingest.memory.reserve(request.ByteSize()):
+            with self._ingest.memory.reserve(size):
                 # Checked for every batch: a key may be revoked while a stream is open.
-                return await self._submit(request, self._grant(context), None)
+                return await self._submit(request, size, self._grant(context), None)
         except BatchRejectedError as e:
             return pb.PublishResponse(
                 batch_id=request.batch_id,
@@ -152,10 +154,10 @@ class IngestServicer(ingest_pb2_grpc.IngestServicer):
         finally:
             taken.set()
 
-    async def _submit(self, request: Any, grant: Grant, within_seconds: float | None) -> Any:
+    async def _submit(self, request: Any, size: int, grant: Grant, within_seconds: float | None) -> Any:
         events, check = _batch_check(request)
         answer = await self._ingest.submit(
-            request.topic, grant, events, check, size=request.ByteSize(), within_seconds=within_seconds
+            request.topic, grant, events, check, size=size, within_seconds=within_seconds
         )
         rejected = [pb.Rejection(index=r.index, kind=r.kind, reason=r.reason) for r in answer.rejected]
         return pb.PublishResponse(batch_id=request.batch_id, accepted=answer.accepted, rejected=rejected)

@@ -342,9 +342,9 @@ def check_table_rows(table: TableRules, columns: Mapping[str, Column], invalid: 
 def frame_events(schema_id: int, events: Sequence[bytes]) -> Spans:
     """Return Avro data in Confluent framing."""
     head = b"\0" + schema_id.to_bytes(4, "big")
-    data = list(events)
+    data = events[:]  # protobuf slices faster than it iterates
     length = np.fromiter(map(len, data), np.int64, len(data)) + len(head)
-    return Spans(np.frombuffer(head.join([b"", *data]), np.uint8), np.cumsum(length) - length, length)
+    return Spans(np.frombuffer(head.join([b"", *data]), np.uint8), length.cumsum() - length, length)
 
 
 def _printable_names(names: Collection[Any]) -> str:

@@ -210,8 +210,8 @@ _FRAME_ERRORS = {
 
 def _distinct(ids: I64) -> list[int]:
     """Return the different ids, ascending. Ticks interrupt the runs of one id, so only the first of each run is sorted."""
-    distinct: list[int] = np.unique(np.append(ids[:1], ids[1:][ids[1:] != ids[:-1]])).tolist()
-    return distinct
+    later_ids = ids[1:]
+    return sorted({*ids[:1].tolist(), *later_ids[later_ids != ids[:-1]].tolist()})
 
 
 def _run_kernel(

@@ -3,7 +3,7 @@
 There is no object per record; strings are spans of one byte buffer.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from io import BytesIO
 
@@ -47,12 +47,23 @@ class Spans:
 
     def tolist(self) -> list[bytes | None]:
         """Return all strings as bytes."""
+        strings = self.as_iterable()
+        return strings if isinstance(strings, list) else list(strings)
+
+    def as_iterable(self) -> Iterable[bytes | None]:
+        """Return all strings as bytes, for one pass. Those that are made on demand reuse the same memory."""
         if len(self) == 0:
             return []
-        low, end = self.start.min(), self.start + self.length
+        low = self.start.min()
+        end = self.start + self.length
         text = self.buffer[low : end.max(initial=0)].tobytes()
-        if self.length.min() >= 0 and (self.start[1:] == end[:-1]).all():  # one after the other, as encoders write them
-            return list(map(BytesIO(text).read, self.length.tolist()))
+        shortest = self.length.min()
+        if shortest > 0 and not np.count_nonzero(self.length != shortest):  # of one length, as many ids are
+            at_each_byte: NDArray[np.void] = np.ndarray(len(text) - shortest + 1, f"V{shortest}", text, strides=(1,))
+            strings: list[bytes] = at_each_byte[self.start - low].tolist()
+            return strings
+        if shortest >= 0 and not np.count_nonzero(self.start[1:] != end[:-1]):  # adjacent, as encoders write them
+            return map(BytesIO(text).read, self.length.tolist())
         bounds = zip((self.start - low).tolist(), (end - low).tolist(), strict=True)
         return [text[a:b] if b >= a else None for a, b in bounds]
 
