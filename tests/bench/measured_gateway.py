@@ -26,8 +26,12 @@ async def gateway(settings_json: str, topic: str) -> None:
     from fluvial.producers.gateway.ingest import IngestService
     from fluvial.producers.gateway.validation import EventValidator
     from fluvial.settings import Settings
-    from fluvial.transport.publisher import Publisher
     from fluvial.web.keys import ANONYMOUS
+
+    try:
+        from fluvial.transport.bulk import BulkPublisher as Publisher
+    except ImportError:  # an older release is measured
+        from fluvial.transport.publisher import Publisher
 
     settings, schema = Settings.model_validate_json(settings_json), load_schema(EVENT)
     limits = settings.gateway

@@ -31,7 +31,7 @@ from fluvial.producers.ticks import event_clock
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
 from fluvial.settings import GatewaySettings, Settings
 from fluvial.transport.admin import partition_counts
-from fluvial.transport.publisher import Publisher
+from fluvial.transport.bulk import BulkPublisher
 from fluvial.web.access_log import access_log, begin_request, observed_logins
 from fluvial.web.http_server import HttpServer
 from fluvial.web.loopback import is_loopback, loopback_only
@@ -70,7 +70,7 @@ async def run_gateway(settings: Settings, catalog: Catalog) -> None:
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
         async with (
             traced(settings.traces, "gateway") as tracing,
-            Publisher(settings.kafka) as publisher,
+            BulkPublisher(settings.kafka) as publisher,
         ):
             ingest = IngestService(
                 publisher,

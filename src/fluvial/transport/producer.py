@@ -65,7 +65,7 @@ class ProducerOptions:
 class ProducerThread:
     """Writes the records of each partition once and in order, and continues after records that have failed.
 
-    Public methods are called on the event loop, and the others on the thread.
+    Public methods and `_enqueue` are called on the event loop, and the others on the thread.
 
     Raises:
         SettingsError: a setting is missing, contradicts another, or names a file that cannot be read.
@@ -99,7 +99,7 @@ class ProducerThread:
 
     def send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         """Queue at least one record. The chunk gets their outcome, and only the thread may change it."""
-        self._jobs.put(partial(self._send, chunk, records))
+        self._enqueue(partial(self._send, chunk, records))
         now = time.monotonic()
         if now > self._last_sent_at + self._options.linger_ms / 1000:  # after a pause, no others are likely to follow
             self.hurry()
@@ -107,7 +107,10 @@ class ProducerThread:
 
     def hurry(self) -> None:
         """Send the queued records without waiting for others."""
-        self._jobs.put(self._skip_linger)
+        self._enqueue(self._skip_linger)
+
+    def _enqueue(self, job: Callable[[], None]) -> None:
+        self._jobs.put(job)
 
     def stop(self, why: str) -> None:
         """Drop all records and end the thread, for the first reason given. The thread may call this too."""
@@ -173,9 +176,12 @@ class ProducerThread:
             self.stop(CLOSED)
 
     def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
-        self._produce(chunk, records, repeat(self._new_callback(chunk, 1)))
+        self._produce_chunk(chunk, records, self._new_callback(chunk, 1))
         if self._is_starting:
             self._speed_up_start(chunk.delivery.topic)
+
+    def _produce_chunk(self, chunk: DeliveryChunk, records: OutgoingRecords, callback: ReportCallback) -> None:
+        self._produce(chunk, records, repeat(callback))
 
     def _speed_up_start(self, topic: str | None) -> None:
         """Request metadata: once connected, librdkafka asks for its producer id after these, or else after half a second."""
@@ -206,23 +212,23 @@ class ProducerThread:
     ) -> None:
         """Call `produce` for each record, without running Python code in between."""
         self._skips_linger = False
-        keys = records.keys.tolist()
         partitions = [BY_KEY] * len(records) if records.partitions is None else records.partitions.tolist()
-        remaining_values = iter(records.values.tolist())
-        arguments: list[Iterable[Any]] = [repeat(chunk.delivery.topic), remaining_values, keys, partitions, callbacks]
+        remaining_topics = repeat(chunk.delivery.topic, len(records))
+        keys = records.keys.as_iterable()
+        arguments: list[Iterable[Any]] = [remaining_topics, records.values.as_iterable(), keys, partitions, callbacks]
         produce: Callable[..., None] = self._client.produce
         if records.timestamps is not None or records.headers is not None:
             arguments.append(repeat(NOW) if records.timestamps is None else records.timestamps.tolist())
             arguments.append(repeat([]) if records.headers is None else records.headers)
             produce = self._produce_with_headers
         calls = map(produce, *arguments)
-        while length_hint(remaining_values):
+        while length_hint(remaining_topics):
             self._raise_if_stopped()
             try:
                 deque(islice(calls, RECORDS_PER_TURN), maxlen=0)
             except KafkaException as e:  # `calls` continues with the next record
-                row = len(records) - length_hint(remaining_values) - 1
-                self._fail(chunk, KafkaError(e.args[0].code()), keys[row], partitions[row])
+                row = len(records) - length_hint(remaining_topics) - 1
+                self._fail(chunk, KafkaError(e.args[0].code()), records.keys.bytes_at(row), partitions[row])
 
     def _produce_with_headers(self, *arguments: Any) -> None:
         *leading_arguments, timestamp, headers = arguments

@@ -1,15 +1,19 @@
 """A delivery reports exactly the records that were not acknowledged, and waits for all others."""
 
 import asyncio
+import os
+import sys
+import weakref
 from collections.abc import AsyncIterator, Iterator
 
 import numpy as np
 import pytest
-from confluent_kafka import KafkaError
+from confluent_kafka import KafkaError, Message, Producer
 
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
 from fluvial.transport import producer
+from fluvial.transport.bulk import BulkPublisher
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.messages import read_to_end
@@ -31,9 +35,14 @@ def kafka() -> Iterator[MockKafka]:
         yield cluster
 
 
+@pytest.fixture(params=[Publisher, BulkPublisher])
+def publisher_class(request: pytest.FixtureRequest) -> type[Publisher]:
+    return request.param
+
+
 @pytest.fixture
-async def publisher(kafka: MockKafka) -> AsyncIterator[Publisher]:
-    async with Publisher(kafka.settings, linger_ms=0) as publisher:
+async def publisher(kafka: MockKafka, publisher_class: type[Publisher]) -> AsyncIterator[Publisher]:
+    async with publisher_class(kafka.settings, linger_ms=0) as publisher:
         yield publisher
         assert publisher.in_flight == 0
 
@@ -114,20 +123,22 @@ async def test_only_records_for_an_unknown_partition_fail(kafka: MockKafka, publ
 
 
 async def test_records_for_a_missing_topic_fail_before_their_timeout(
-    kafka: MockKafka, monkeypatch: pytest.MonkeyPatch
+    kafka: MockKafka, monkeypatch: pytest.MonkeyPatch, publisher_class: type[Publisher]
 ) -> None:
     monkeypatch.setattr(producer, "MISSING_SECONDS", 0.1)
     kafka.set_topic_error("missing", KafkaError.UNKNOWN_TOPIC_OR_PART)
     kafka.set_topic_error("denied", KafkaError.TOPIC_AUTHORIZATION_FAILED)
-    async with Publisher(kafka.settings) as publisher:
+    async with publisher_class(kafka.settings) as publisher:
         for topic, reason in (("missing", "Unknown topic"), ("denied", "authorization failed")):
             with pytest.raises(PublishError, match=f"20 of 20 records for {topic} .* {reason}"):
                 await (await publisher.publish(topic, KEYS, KEYS))
         await (await publisher.publish(TOPIC, KEYS, KEYS))
 
 
-async def test_only_records_after_recent_ones_linger_and_only_until_a_flush(kafka: MockKafka) -> None:
-    async with asyncio.timeout(60), Publisher(kafka.settings, linger_ms=100_000) as publisher:
+async def test_only_records_after_recent_ones_linger_and_only_until_a_flush(
+    kafka: MockKafka, publisher_class: type[Publisher]
+) -> None:
+    async with asyncio.timeout(60), publisher_class(kafka.settings, linger_ms=100_000) as publisher:
         await (await publisher.publish(TOPIC, KEYS, KEYS))
         second = await publisher.publish(TOPIC, KEYS, KEYS)
         await asyncio.sleep(0.1)
@@ -139,3 +150,49 @@ async def test_only_records_after_recent_ones_linger_and_only_until_a_flush(kafk
 async def test_columns_of_different_lengths_are_rejected(publisher: Publisher) -> None:
     with pytest.raises(ValueError, match="must have 20 rows"):
         await publisher.publish(TOPIC, KEYS[:1], KEYS)
+
+
+async def test_expired_records_are_not_acknowledged(kafka: MockKafka) -> None:
+    kafka.take_away(TOPIC, 1)
+    async with BulkPublisher(kafka.settings, timeout_seconds=0.2) as publisher:
+        with pytest.raises(PublishError, match=r"20 of 20 records .* did not acknowledge"):
+            await (await publisher.publish(TOPIC, KEYS, KEYS, partition=1))
+
+
+async def test_records_that_a_stopping_producer_drops_are_not_acknowledged(
+    kafka: MockKafka, publisher: Publisher
+) -> None:
+    kafka.take_away(TOPIC, 1)
+    delivery = await publisher.publish(TOPIC, KEYS, KEYS)
+    await (await publisher.publish(TOPIC, KEYS, KEYS, partition=0))
+    publisher._producer.stop("stopped")
+    with pytest.raises(PublishError, match=r"20 of 20 records .* stopped"):
+        await delivery
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has SCHED_BATCH")
+async def test_the_producer_does_not_preempt_the_event_loop(kafka: MockKafka) -> None:
+    async with BulkPublisher(kafka.settings) as publisher:
+        await (await publisher.publish(TOPIC, KEYS, KEYS))
+        assert os.sched_getscheduler(publisher._producer._thread.native_id) == os.SCHED_BATCH
+        assert os.sched_getscheduler(0) == os.SCHED_OTHER
+
+
+def test_confluent_kafka_keeps_a_callback_until_its_last_record_has_an_outcome(kafka: MockKafka) -> None:
+    client = Producer({"bootstrap.servers": kafka.settings.brokers, "delivery.report.only.error": True})
+    kafka.take_away(TOPIC, 1)
+    calls = []
+
+    def note_report(error: KafkaError, message: Message) -> None:
+        calls.append((message.partition(), error.code()))
+
+    weakref.finalize(note_report, calls.append, "freed")
+    for partition in (1, 0):
+        client.produce(TOPIC, b"value", partition=partition, callback=note_report)
+    del note_report
+    while len(client) > 1:
+        client.poll(0.01)
+    assert calls == []
+    client.purge()
+    client.flush()
+    assert calls == [(1, KafkaError._PURGE_QUEUE), "freed"]

@@ -16,7 +16,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import clock_from
 from fluvial.run import gateway as service
 from fluvial.settings import GatewaySettings, KafkaSettings, Settings
-from fluvial.transport.publisher import Publisher
+from fluvial.transport.bulk import BulkPublisher
 from support.gateway_ingest import READINGS, event_validator, reading
 from support.ports import PORTS
 from support.transport import eventually
@@ -30,7 +30,7 @@ class Running:
     grpc_target: str
     task: "asyncio.Task[None]"
     asked: asyncio.Event
-    publishers: list[Publisher] = field(default_factory=list)
+    publishers: list[BulkPublisher] = field(default_factory=list)
 
 
 @pytest.fixture
@@ -41,12 +41,12 @@ async def gateway(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
     def asked_to_stop() -> Iterator[asyncio.Event]:
         yield asked
 
-    class Known(Publisher):
+    class Known(BulkPublisher):
         def __init__(self, *arguments: Any, **options: Any) -> None:
             super().__init__(*arguments, **options)
             publishers.append(self)
 
-    monkeypatch.setattr(service, "Publisher", Known)
+    monkeypatch.setattr(service, "BulkPublisher", Known)
     monkeypatch.setattr(service, "stop_on_signal", asked_to_stop)
     monkeypatch.setattr(service, "event_validators", lambda *_: {READINGS: event_validator()})
     monkeypatch.setattr(service, "partition_counts", lambda *_: {READINGS: 1})
