@@ -82,6 +82,13 @@ groups:
         annotations:
           summary: "{{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
           do: "Check that it is running and ready. fluvial status --watch shows whether it catches up."
+      - alert: FluvialViewBehind
+        expr: max by (view) (fluvial_view_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "View {{ $labels.view }} is {{ $value | humanizeDuration }} behind."
+          do: "That is normal in a backfill. Otherwise see what its cost grows with in fluvial explain, or add workers."
       - alert: FluvialWatermarkBehind
         expr: max by (topic) (fluvial_event_time_lag_seconds) > 900
         for: 5m

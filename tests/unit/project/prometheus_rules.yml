@@ -394,3 +394,19 @@ tests:
               summary: "p: 7 keys have events in several partitions of t, so rows may be incomplete."
               do: "Run fluvial doctor: it names the cause, and the replay that corrects the rows."
       - {eval_time: 7m, alertname: FluvialSplitKeys}
+
+  - interval: 30s
+    name: a view is behind on one of its workers
+    input_series:
+      - {series: 'fluvial_view_lag_seconds{view="trips", instance="a"}', values: '600x20'}
+      - {series: 'fluvial_view_lag_seconds{view="trips", instance="b"}', values: '0x20'}
+      - {series: 'fluvial_view_lag_seconds{view="totals", instance="a"}', values: '2x20'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FluvialViewBehind}
+      - eval_time: 6m
+        alertname: FluvialViewBehind
+        exp_alerts:
+          - exp_labels: {severity: warning, view: trips}
+            exp_annotations:
+              summary: "View trips is 10m 0s behind."
+              do: "That is normal in a backfill. Otherwise see what its cost grows with in fluvial explain, or add workers."
