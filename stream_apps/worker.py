@@ -453,7 +453,9 @@ class Worker:
         for state in list(self._states.values()):
             async with state.lock:
                 output = await self._in_thread(state.stage.flush, Flush(FlushReason.END_OF_RUN), kind)
-                has_marks |= bool(output.marks)
+                # The timer may have written the mark a moment ago.
+                ledger = state.stage.ledger()
+                has_marks |= any(ledger.get(view.name, {}).get("holds_rows") for view in state.stage.plan.views)
                 await self._publish_and_wait(await self._in_thread(self._encode, state.stage, output))
         return has_marks
 
