@@ -5,7 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from fluvial import Declaration
 from fluvial.errors import PipelineError
+from fluvial.stream_apps.operators.views import alert_timing
 from fluvial.stream_apps.operators.views.operator import ViewOperator
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
@@ -48,6 +50,18 @@ def test_compiled_view_survives_faults(monkeypatch):
         GROUP BY ALL HAVING count(*) % 2 = 1"""
     trace = simulate(declare(select), random_records(random.Random(1), 40)["readings"], seed=3)
     assert any("end of all faults" in line for line in trace)
+
+
+@pytest.mark.parametrize("faults", [1, *(pytest.param(number, marks=pytest.mark.extended) for number in range(2, 9))])
+def test_alerts_fire_and_resolve_once(faults, monkeypatch):
+    if faults % 2:  # more changes count
+        monkeypatch.setattr(alert_timing, "SETTLE_SECONDS", 0.5)
+    declaration = Declaration.from_sql("""
+        CREATE TABLE moves (door VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL) WITH (key = 'door', time = 't', identity = 't');
+        CREATE MATERIALIZED VIEW ajar WITH (alert = true) AS SELECT door FROM moves GROUP BY door HAVING count(*) % 2 = 1
+    """)
+    moves = [{"door": f"door-{number % 7}", "t": 1_700_000_000_000 + 1000 * number} for number in range(38)]
+    assert any("end of all faults" in line for line in simulate(declaration, moves, seed=faults))
 
 
 def plant_refresh_by_clock(monkeypatch):

@@ -97,14 +97,17 @@ def check_alerts(
         PipelineError: a rule is not declared.
         QueryError: Cassandra does not answer, or has no catalogue of series.
     """
-    known = {r.name: r for r in catalog.alerts}
+    known = catalog.alert_sources
     for name in names:
         if name not in known:
             raise PipelineError(
                 f"unknown alert rule {name!r}", hint=f"declared rules: {', '.join(sorted(known)) or 'none'}"
             )
     pipelines = {p.name: p for p in catalog.pipelines}
-    for rule in known.values():
+    for view in catalog.select_views(",".join(names)):
+        if view.declared.alert:
+            yield RuleCheck(view.name, left_out="a view; `fluvial audit --recompute` checks its rows")
+    for rule in catalog.alerts:
         if names and rule.name not in names:
             continue
         if isinstance(rule.condition, Silence):

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import httpx
 
 from fluvial.avro.schema import DatumReader, load_schema
-from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
+from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, SUPPRESSED
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, SettingsError
@@ -302,6 +302,9 @@ class AlertDelivery:
             alert = self._reader.read(waiting.record.value or b"")
         except FluvialError as e:
             await self._reject(waiting, "decode", str(e))
+            return None
+        if alert["state"] == SUPPRESSED:
+            waiting.prefix.finish(waiting.record.offset)
             return None
         trying = asyncio.create_task(self._try(waiting, alert, attempt))
         self._posting.add(trying)

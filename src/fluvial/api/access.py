@@ -234,10 +234,12 @@ def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
     To combine the records of several ids, as in a rank or a share of the total, it would need a topic of its own.
     """
     outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
+    # The last repartition of an alert only moves finished rows.
+    nodes = view.nodes[:-1] if view.declared.alert else view.nodes
     return (
         bool(view.key)
-        and all(topic in topics_with_ids for topic in view.topics.values())
-        and view.nodes[-1].traits.partitioning == (outputs[view.key[0]],)
+        and all(view.topics[node.traits.place] in topics_with_ids for node in nodes)
+        and nodes[-1].traits.partitioning == (outputs[view.key[0]],)
     )
 
 
@@ -262,5 +264,5 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     views = {view.name for view in catalog.views if _is_by_id(view, ids)}
     return SeriesById(
         tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views,
-        alerts=frozenset(p.name for p in catalog.pipelines if id_by_pipeline.get(p.name) == p.key[:1]),
+        alerts=frozenset(p.name for p in catalog.pipelines if id_by_pipeline.get(p.name) == p.key[:1]) | views,
     )

@@ -50,6 +50,17 @@ def describe_graph(
         for pipeline in pipelines
         if pipeline.name == rule.pipeline
     ]
+    rules += [
+        GraphNode(
+            id=f"rule:{view.name}",
+            kind="rule",
+            name=view.name,
+            details="each row",
+            inputs=[GraphInput(node=view.result_topic)],
+        )
+        for view in views
+        if view.declared.alert
+    ]
     return [*nodes.values(), *rules]
 
 

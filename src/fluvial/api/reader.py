@@ -187,7 +187,7 @@ class CassandraReader:
 
     def alert_rules(self, catalog: Catalog) -> tuple[str, ...]:
         """Return the declared alert rules, and former ones that have alerts."""
-        declared = {rule.name for rule in catalog.alerts}
+        declared = set(catalog.alert_sources)
         return tuple(sorted(declared | set(rules_with_alerts(self._session, self._keyspace))))
 
     def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:

@@ -1,6 +1,7 @@
 """``fluvial alerts``: list alerts, verify them against their rows, deliver them to a webhook."""
 
 import json
+import math
 import sys
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -43,7 +44,7 @@ def list_(
         str | None, typer.Option(help="Only this key, its parts separated by commas: s1,temperature")
     ] = None,
     state: Annotated[
-        Literal["firing", "resolved", "withdrawn", "all"], typer.Option(help="Only alerts in this state.")
+        Literal["firing", "resolved", "withdrawn", "suppressed", "all"], typer.Option(help="Only alerts in this state.")
     ] = "all",
     since: Since = "-7d",
     until: Until = None,
@@ -60,7 +61,7 @@ def list_(
     from fluvial.cassandra import connected
 
     settings, catalog = settings_and_catalog()
-    declared = {r.name for r in catalog.alerts}
+    declared = set(catalog.alert_sources)
     with connected(settings.cassandra, "read") as session:
         keyspace = settings.cassandra.keyspace
         wanted = rules or sorted(declared | set(rules_with_alerts(session, keyspace)))
@@ -158,9 +159,7 @@ def _show(found: "pa.Table", declared: set[str]) -> None:
             r["rule"] + ("" if r["rule"] in declared else " (not declared)"),
             printable(r["key"]),
             r["measure"] or "silence",
-            f"{r['value']:.6g}",
-            f"{r['bound']:.6g}",
-            f"{r['peak']:.6g}",
+            *("" if math.isnan(r[name]) else f"{r[name]:.6g}" for name in ("value", "bound", "peak")),
             iso(r["resolved_at"]) if r["resolved_at"] else "",
         )
         for r in found.to_pylist()

@@ -15,6 +15,8 @@ from fluvial.parsing.arguments import CheckedArguments, invalid_argument, requir
 
 ALERTS_TOPIC = "fluvial.alerts"
 ALERT = "fluvial.Alert"
+# The state of an alert of a view that is only kept in the history.
+SUPPRESSED = "suppressed"
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_DAYS = 366

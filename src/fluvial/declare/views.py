@@ -96,6 +96,16 @@ class SqlTable:
 
 
 @dataclass(frozen=True, slots=True)
+class ViewAlert:
+    """Makes the rows of a view alerts. ``value`` and ``bound`` name the numeric columns that these report."""
+
+    severity: str = "warning"
+    value: str | None = None
+    bound: str | None = None
+    location: Location = field(default=Location(), compare=False, repr=False)
+
+
+@dataclass(frozen=True, slots=True)
 class View:
     """A materialized view: a Cassandra table that equals ``select``.
 
@@ -109,3 +119,4 @@ class View:
     key: tuple[str, ...] | None = None
     location: Location = field(default=Location(), compare=False)
     key_location: Location = field(default=Location(), compare=False, repr=False)
+    alert: ViewAlert | None = None

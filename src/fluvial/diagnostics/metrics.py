@@ -168,7 +168,7 @@ SERVER_UP = _metric("fluvial_server_up", "gauge", "", "api", "1 if the server re
 UNDER_REPLICATED = _metric("fluvial_under_replicated_partitions", "gauge", "partitions", "api", "Partitions with fewer in-sync replicas than replicas.", "topic")
 SIDE_TOPIC_RECORDS = _metric("fluvial_set_aside_records", "gauge", "records", "api", "Records in the topics of late events and dead letters; kind is late or dead-letter.", "topic kind")
 
-ALERTS = _metric("fluvial_alerts_total", "counter", "", "worker", "Alerts on data that were raised, changed or resolved, by rule and by their new state: firing, resolved or withdrawn.", "rule state")
+ALERTS = _metric("fluvial_alerts_total", "counter", "", "worker", "Alerts on data that were raised, changed or resolved, by rule and by their new state: firing, resolved, withdrawn or suppressed.", "rule state")
 ALERT_CORRECTIONS = _metric("fluvial_alert_corrections_pending", "gauge", "", "worker", "Keys whose rows were corrected and whose alerts are not yet, counted for each rule.")
 WEBHOOK_SENT = _metric("fluvial_webhook_deliveries_total", "counter", "", "webhook", "Webhook requests by outcome: delivered, retried, given_up.", "outcome")
 WEBHOOK_WAITING = _metric("fluvial_webhook_waiting", "gauge", "", "webhook", "Alerts that are not delivered yet.")

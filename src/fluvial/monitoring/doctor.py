@@ -301,7 +301,7 @@ def _cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
                 "error", "cassandra", f"keyspace {keyspace} needs {replication} replicas, there are {nodes} nodes",
                 "quorums cannot be reached", "add nodes, or lower the replication factor",
             )  # fmt: skip
-        written = {p.table.name for p in catalog.pipelines} | ({"alerts"} if catalog.alerts else set())
+        written = {p.table.name for p in catalog.pipelines} | ({"alerts"} if catalog.alert_sources else set())
         written |= {"sensor_readings"} if settings.sink.raw_readings else set()
         missing = missing_tables(session, keyspace, declared_migrations(catalog)) & written
         if missing:

@@ -337,7 +337,9 @@ class PipelineObserver:
             t.name: t.role for t in catalog.topics if t.name in own_topics or t.role not in OF_PIPELINES
         }
         self._roles[self._checkpoints] = "checkpoints"
-        with_rules = {rule.pipeline for rule in catalog.alerts} & {p.name for p in pipelines}
+        with_rules = {*catalog.alert_sources.values()} & {
+            step.owner for plan in self._plans.values() for step in plan.steps
+        }
         written = list(dict.fromkeys(route.result_topic for route in self._routes))
         written += [settings.kafka.topic(ALERTS_TOPIC)] if with_rules else []
         written += [settings.kafka.topic(READINGS_TOPIC)] if settings.sink.raw_readings else []

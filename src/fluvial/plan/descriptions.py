@@ -40,6 +40,8 @@ def describe_view(view: PlannedView) -> dict[str, str]:
     parts = {DIGEST: view.digest, "key": f"({', '.join(view.key)})"}
     parts |= {SELECT_OF + one.name: digest_of("".join(one.select.split())) for one in (view.declared, *view.upstream)}
     parts |= {f"column {column.name}": column.type for column in view.columns}
+    if alert := view.declared.alert:
+        parts["alert"] = f"{alert.severity}, value {alert.value or 'none'}, bound {alert.bound or 'none'}"
     for name, table in view.tables.items():
         fields = view.fields_of(name)
         parts |= {f"input {name}.{column.name}": column.type for column in table.columns if column.name in fields}

@@ -100,6 +100,12 @@ class Catalog:
         """Return all that has a table and a result topic: the pipelines of `select`, and then the views."""
         return (*self.select(names), *self.select_views(names))
 
+    @cached_property
+    def alert_sources(self) -> Mapping[str, str]:
+        """The pipeline or view of each rule, by its name. A view that is an alert is a rule of the same name."""
+        of_views = {view.name: view.name for view in self.views if view.declared.alert}
+        return {rule.name: rule.pipeline for rule in self.alerts} | of_views
+
     def plans(self, names: str = "") -> dict[str, TopicPlan]:
         """Return how a worker that runs these pipelines (see `select`) processes each topic."""
         return plan_topics(self.select(names), self.alerts, self.select_views(names))
@@ -135,7 +141,9 @@ class Catalog:
             for name, schema in self.event_schemas.items()
         ]
         topics += [KafkaTopic(name, "results", schema) for name, schema in self.result_schemas.items()]
-        topics += [KafkaTopic(self.kafka.topic(ALERTS_TOPIC), "alerts", load_schema(ALERT))] if self.alerts else []
+        topics += (
+            [KafkaTopic(self.kafka.topic(ALERTS_TOPIC), "alerts", load_schema(ALERT))] if self.alert_sources else []
+        )
         late = [KafkaTopic(name + LATE_SUFFIX, "late", load_schema(LATE_EVENT)) for name in self._windowed_topics]
         names = [topic.name for topic in topics]
         names += [name + SOURCE_SUFFIX for name, topic in self.event_topics.items() if topic.source]

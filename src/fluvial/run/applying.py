@@ -136,6 +136,8 @@ class Application:
         self._delete_old_rows(pipelines)
         for view in views:
             self._delete_old_view_rows(view)
+        if alert_views := [view for view in views if view.declared.alert]:
+            self._hand_over_alerts(alert_views)
         self._wait_for_sinks()
         delete_checkpoints(self._settings, list(map(seed_name, self._archived_topics(self._names_with_status("log")))))
         self._advance("log", "done")
@@ -276,6 +278,7 @@ class Application:
             view.result_topic for view in self._views_with_status("log") if not self._deployment.is_held(view.name)
         ]
         has_rules = any(self._deployment.rebuilds[step.name].rules for step in steps)
+        has_rules |= any(view.declared.alert for view in self._views_with_status("log"))
         self._services.wait_for_sinks([*topics, *([self._settings.kafka.topic(ALERTS_TOPIC)] if has_rules else [])])
 
     def _replays_to_repeat(self, step: Step, pipeline: PlannedPipeline) -> list[EarlierReplay]:
@@ -360,6 +363,17 @@ class Application:
             report = partial(self._report_deleted, view.name)
             deletion = delete_old_view_rows(s.kafka, view, generation, rows, encoder, report)
             self._applied.deleted_rows[view.name] = asyncio.run(deletion)
+
+    def _hand_over_alerts(self, views: Sequence[PlannedView]) -> None:
+        from fluvial.correct.rebuild.view_alerts import hand_over_alerts, read_active_alerts  # loads DuckDB
+
+        s = self._settings
+        with cassandra_errors(), connected(s.cassandra, "read") as session:
+            for view in views:
+                alerts = read_active_alerts(StoredRows(session, s.cassandra.keyspace), view.name)
+                plan = self._catalog.plans(view.name)[view.shuffle_topic]
+                asyncio.run(hand_over_alerts(s.kafka, plan, view.name, self._deployment.generation(view.name), alerts))
+        self._services.wait_for_workers(RebuildProgress(s, self._deployment, views))
 
     def _old_rows(self, step: Step, planner: RebuildPlanner, rows: StoredRows) -> OldRows:
         name, rebuilds = step.name, self._deployment.rebuilds

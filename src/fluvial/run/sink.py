@@ -160,7 +160,7 @@ def build_sink(
         for p in pipelines
         if p.name not in held_names
     ]
-    if any(rule.pipeline in {p.name for p in pipelines} for rule in catalog.alerts):
+    if any(pipeline.name in catalog.alert_sources.values() for pipeline in pipelines):
         topics.append(
             SinkTopic(
                 settings.kafka.topic(ALERTS_TOPIC),

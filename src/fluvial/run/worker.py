@@ -176,7 +176,7 @@ def topic_encoders(
     schemas = {t: catalog.schema_of(t) for t in rekeyed.union(*(plan.output_topics for plan in plans.values()))}
     alerts = catalog.kafka.topic(ALERTS_TOPIC)
     late = load_schema("fluvial.LateEvent")
-    if any(plan.alerts for plan in plans.values()):
+    if any(step.owner in catalog.alert_sources.values() for plan in plans.values() for step in plan.steps):
         schemas[alerts] = load_schema(ALERT)
     for plan in plans.values():
         if plan.join or plan.pipelines:

@@ -166,7 +166,7 @@ class Result:
     windows that are still open have ``final=False``. The rows of a view have the columns of its ``SELECT``.
 
     ``alerts`` has the rows of the table of alerts, in the order of ``rule``, ``key`` and ``window_start``. Their ``state`` is
-    "firing" or "resolved"; those that a repair has withdrawn are left out.
+    "firing", "resolved" or, of a view, "suppressed"; those that a repair has withdrawn are left out.
     """
 
     tables: dict[str, list[dict[str, Any]]]

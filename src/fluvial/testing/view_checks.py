@@ -1,5 +1,6 @@
 """Checks what a simulated run has stored for a view; see `checks`."""
 
+from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -11,6 +12,7 @@ from fluvial.avro.schema import read_datum
 from fluvial.columnar.arrow import arrow_type
 from fluvial.columnar.view_layout import VERSION_FIELDS, carrier_type
 from fluvial.columnar.view_rows import restore_rows
+from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.engine.layout import EVENT
 from fluvial.plan.views.database import open_database
 from fluvial.plan.views.planned import PlannedView
@@ -38,6 +40,8 @@ class ViewChecks:
         yield from self._check_versions()
         yield from self._check_ledgers()
         yield from self._check_table()
+        if self._view.declared.alert:
+            yield from self._check_alerts()
 
     def _read_topic(self, topic: str) -> Iterator[tuple[PlainRecord, dict[str, Any]]]:
         for log in self._simulation.kafka.topics[topic]:
@@ -53,6 +57,29 @@ class ViewChecks:
             content = (record.value, DELETED_HEADER in dict(record.headers))
             if contents.setdefault(tuple(row[field] for field in fields), content) != content:
                 yield f"I1: {self._view.name}: this version was also published with other values: {row}"
+
+    def _check_alerts(self) -> Iterator[str]:
+        """Check that each alert fires and ends in turn, whoever has published it, and that one is active for each row."""
+        view = self._view
+        contents: dict[tuple[Any, ...], bytes | None] = {}
+        # Whether the alert is active, by offset.
+        histories: dict[tuple[Any, ...], dict[int, bool]] = defaultdict(dict)
+        for record, alert in self._read_topic(ALERTS_TOPIC):
+            if alert["rule"] != view.name:
+                continue
+            identity = (alert["key"], view.time and alert["window_start"])
+            histories[identity][alert["source_offset"]] = alert["resolved_at"] is None
+            if contents.setdefault((identity, alert["source_offset"]), record.value) != record.value:
+                yield f"I1: {view.name}: this version was also published with other values: {alert}"
+        for identity, history in histories.items():
+            if any(history[offset] == bool(number % 2) for number, offset in enumerate(sorted(history))):
+                yield f"I1: {view.name}: the alert of {identity} does not fire and end in turn: {history}"
+        active = sum(history[max(history)] for history in histories.values())
+        rows = self._restore_rows(next(iter(self._simulation.repaired.values()))[view.name])
+        places = [place for place, column in enumerate(view.columns) if column.name in (*view.key, view.time)]
+        expected = len({repr([row[place] for place in places]) for row in rows})
+        if active != expected:
+            yield f"I8: {view.name} has {active} active alerts, but rows for {expected}"
 
     def _check_ledgers(self) -> Iterator[str]:
         for state_id, _, ledger in self._simulation.ledgers():

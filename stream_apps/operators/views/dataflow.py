@@ -32,12 +32,14 @@ class Refreshed:
         result: the changes of the view, with the names of its columns. An id has at most one removal and then one addition.
         exchanged: the changes to send, by the number of their exchange.
         purged: the exchanges whose receivers must purge their stores after these changes.
+        last_changes: ``result`` with all columns of the last node, under their names in the plan.
     """
 
     result: pa.Table | None = None
     exchanged: dict[int, pa.Table] = field(default_factory=dict)
     failures: list[Failure] = field(default_factory=list)
     purged: list[int] = field(default_factory=list)
+    last_changes: pa.Table | None = None
 
 
 class Dataflow:
@@ -111,6 +113,7 @@ class Dataflow:
             if changes is not None and len(changes):
                 outputs[node] = changes
         if (result := outputs.get(view.nodes[-1])) is not None:
+            refreshed.last_changes = result
             refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
         refreshed.purged = self.purges.advance(self.recomputers, self.inbox)
         return refreshed

@@ -3,9 +3,9 @@
 import json
 import logging
 import secrets
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
-from typing import Self
+from typing import Any, Self
 
 import numpy as np
 import pyarrow as pa
@@ -23,6 +23,9 @@ log = logging.getLogger(__name__)
 # No event has this record key. A compacted topic rejects records without one.
 MARK_KEY = b"\0fluvial-views"
 ERASURE_HEADER = "fluvial-erase"
+ALERT_HEADER = "fluvial-alerts"
+# Followed by the name of a view. The value is its generation.
+REFRESH_HEADER = "fluvial-refresh."
 _BUCKETS = 256
 
 
@@ -32,6 +35,31 @@ def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> P
     if plan.upstream is None:
         return ProducerRecord(MARK_KEY, None, headers, partition)
     return ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), partition)
+
+
+@dataclass(frozen=True, slots=True)
+class AlertMark:
+    """Refreshes a view in a partition of its own topic, and then updates its alerts.
+
+    Attributes:
+        through: the changes in `ViewAlerts.pending` up to this offset fire or resolve. None: no changes do.
+        inherited: the active alerts of earlier generations, each as the fields of an `Alert`.
+    """
+
+    through: int | None = None
+    inherited: Sequence[Sequence[Any]] = ()
+
+    @classmethod
+    def read(cls, records: RecordColumns, row: int) -> Self | None:
+        """Return the mark in a record, if it is one."""
+        value = header_value(records, row, ALERT_HEADER)
+        return None if value is None else cls(**json.loads(value))
+
+    def as_record(self, plan: TopicPlan, partition: int, view: str, generation: int) -> ProducerRecord:
+        """Return the record for one partition."""
+        refresh = mark_record(plan, partition, REFRESH_HEADER + view, b"%d" % generation)
+        header = (ALERT_HEADER, json.dumps(asdict(self), ensure_ascii=False).encode())
+        return ProducerRecord(refresh.key, None, (*refresh.headers, header), partition)
 
 
 @dataclass(frozen=True, slots=True)

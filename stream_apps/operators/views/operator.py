@@ -30,12 +30,20 @@ from fluvial.stream_apps.operators.protocol import (
     TopicColumns,
     ViewChanges,
 )
+from fluvial.stream_apps.operators.views.alert_timing import AlertTimer
+from fluvial.stream_apps.operators.views.alerts import ViewAlerts
 from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.changes import Failure
 from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.operators.views.erasure import erase_rows
-from fluvial.stream_apps.operators.views.marks import ErasureMark, mark_record, read_erasure_marks
+from fluvial.stream_apps.operators.views.marks import (
+    REFRESH_HEADER,
+    AlertMark,
+    ErasureMark,
+    mark_record,
+    read_erasure_marks,
+)
 from fluvial.stream_apps.operators.views.packing import open_table
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
@@ -75,10 +83,15 @@ class ViewOperator(Operator):
         if step.place != SHUFFLE:
             self._table = open_table(view, step.place, workspace, context.partition)
         self._receiver = Receiver()
-        self._mark_header = f"fluvial-refresh.{view.name}"
+        self._alerts = None
+        if view.declared.alert and step.place == SHUFFLE:
+            self._alerts = ViewAlerts(view, context.generation, context.partition)
+        self._mark_header = REFRESH_HEADER + view.name
         self._unrefreshed_bytes = 0
         self._counts = Counter[str]()
         # Not in checkpoints: these only decide when marks are written.
+        self._alert_timer = AlertTimer(len(view.route))
+        self._awaits_alert_mark = False
         self._awaits_mark = False
         self._timer = Flush(FlushReason.TIMER, -np.inf)
         self._marked_at = -np.inf
@@ -127,9 +140,30 @@ class ViewOperator(Operator):
                 if erasure := erasures.get(int(batch.offset[last])):
                     self._erase(erasure)
                 self._refresh(flow, int(record_rows[last]), is_backlog=last != marked_at)
+                self._update_alerts(flow, int(record_rows[last]))
             begin = end
         if len(marks):
             self._awaits_mark = False
+        if self._alerts is not None and (is_event := batch.kind == EVENT).any():
+            delays_ms = flow.records.timestamp[record_rows] - batch.events.longs("event_time").values
+            self._alert_timer.note_delay(delays_ms[is_event].max() / 1000)
+
+    def _update_alerts(self, flow: Flow, record_row: int) -> None:
+        records = flow.records
+        if self._alerts is None or (mark := AlertMark.read(records, record_row)) is None:
+            return
+        self._awaits_alert_mark = False
+        if alerts := self._alerts.apply_mark(mark, int(records.offset[record_row]), int(records.timestamp[record_row])):
+            flow.output.alerts.append(alerts)
+
+    def _list_pending_alerts(self) -> list[int]:
+        """Return the ascending offsets of the changes for which this worker must write an `AlertMark`."""
+        if self._alerts is None:
+            return []
+        rebuild = self._context.deployment.rebuilds.get(self.name)
+        # `fluvial apply` writes the first one, when the rows are complete.
+        is_held = rebuild is not None and rebuild.is_unfinished and not self._alerts.has_begun
+        return [] if is_held else list(self._alerts.pending.values())
 
     def _collect(self, batch: StageBatch, begin: int, end: int) -> None:
         rows = begin + np.flatnonzero(batch.kind[begin:end] == EVENT)
@@ -175,6 +209,8 @@ class ViewOperator(Operator):
         if not self.dataflow.is_dirty:
             self.dirty_since_ms = None
             self._published_before = offset + 1
+        if self._alerts is not None and refreshed.last_changes is not None:
+            self._alerts.observe(refreshed.last_changes, offset)
         if refreshed.result is not None:
             flow.output.views.append(
                 ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset, time_ms)
@@ -213,6 +249,7 @@ class ViewOperator(Operator):
         """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
         if request.reason is FlushReason.END_OF_REPAIR:
             return
+        self._request_alerts(request, output)
         if request.reason is FlushReason.TIMER:
             self._timer = request
         if request.reason is not FlushReason.TIMER or self._is_rested:
@@ -225,6 +262,15 @@ class ViewOperator(Operator):
         pause = 0.0 if self._timer.is_simulated else self._statement_seconds / share
         return self._timer.now > self._marked_at + pause
 
+    def _request_alerts(self, request: Flush, output: StageOutput) -> None:
+        if self._awaits_alert_mark or not (offsets := self._list_pending_alerts()):
+            return
+        if mark := self._alert_timer.choose_mark(request, offsets[0], offsets[-1]):
+            self._awaits_alert_mark = True
+            self._awaits_mark = True
+            context = self._context
+            output.marks.append(mark.as_record(context.plan, context.partition, self.name, context.generation))
+
     def _request_refresh(self, output: StageOutput) -> None:
         if self._awaits_mark or not self.dataflow.is_dirty:
             return
@@ -234,11 +280,11 @@ class ViewOperator(Operator):
         output.marks.append(mark_record(context.plan, context.partition, self._mark_header, b"%d" % context.generation))
 
     def ledger(self) -> dict[str, int]:
-        """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows."""
+        """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
         counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
-        return counts | (
-            {"holds_rows": 1, "published_before": self._published_before} if self.dataflow.is_dirty else {}
-        )
+        offsets = self._list_pending_alerts()[:1]
+        offsets += [self._published_before] if self.dataflow.is_dirty else []
+        return counts | ({"holds_rows": 1, "published_before": min(offsets)} if offsets else {})
 
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:
         """Return the size of its stored rows."""
@@ -248,7 +294,8 @@ class ViewOperator(Operator):
         """Return the size of what every checkpoint reads. Large segments are uploaded once, and never copied."""
         dirty_bytes = sum(3 * one.dirty.scopes.nbytes for one in self.dataflow.recomputers.values())
         segments = (segment for store in self._list_stores() for segment in store.segments)
-        return dirty_bytes + sum(segment.size_bytes for segment in segments if segment.is_small)
+        alert_bytes = self._alerts.state_bytes() if self._alerts else 0
+        return dirty_bytes + alert_bytes + sum(segment.size_bytes for segment in segments if segment.is_small)
 
     def _list_stores(self) -> list[Store]:
         stores = [store for recomputer in self.dataflow.recomputers.values() for store in recomputer.stores]
@@ -258,6 +305,7 @@ class ViewOperator(Operator):
         """Return the state. Its segments never change, so they are not copied."""
         return {
             "counts": np.array([self._unrefreshed_bytes, *(self._counts[outcome] for outcome in _OUTCOMES)], np.int64),
+            **(self._alerts.state() if self._alerts else {}),
             **with_prefix("nodes", self.dataflow.state()),
             **with_prefix("input", (self._receiver if self._table is None else self._table.store).state()),
         }
@@ -266,5 +314,7 @@ class ViewOperator(Operator):
         """Take over what `state` has returned."""
         self._unrefreshed_bytes, *counts = arrays["counts"].tolist()
         self._counts = Counter(dict(zip(_OUTCOMES, counts, strict=True)))
+        if self._alerts is not None:
+            self._alerts.restore(arrays)
         self.dataflow.restore(part_of("nodes", arrays))
         (self._receiver if self._table is None else self._table.store).restore(part_of("input", arrays))

@@ -159,7 +159,19 @@ class Erasure:
         if not self._has_views:
             return []
         with self._matchers() as matchers:
+            if any(view.declared.alert for view in self._views.awaited):
+                self._erase_resolutions(next(matcher for matcher in matchers.values() if matcher.topic.is_alerts))
             return self._views.finish(matchers)
+
+    def _erase_resolutions(self, matcher: RecordMatcher) -> None:
+        """Erase the records with which views have resolved the id's alerts. In the table, the tombstones hide them."""
+        asyncio.run(self._read_topic(matcher, no_report))
+        offsets = {
+            place: np.unique(np.concatenate(parts))
+            for place, parts in self._offsets.items()
+            if place[0] == matcher.topic.name
+        }
+        store_erased(self._settings.kafka, offsets, self._settings.worker.generation)
 
     @property
     def may_be_unfinished(self) -> bool:
@@ -210,7 +222,7 @@ class Erasure:
     @contextmanager
     def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:
         with Registry(self._settings.registry) as registry:
-            pipelines = self._catalog.pipelines
+            pipelines = self._catalog.select_results()
             yield {topic.name: RecordMatcher(topic, self._subject, pipelines, registry) for topic in self._topics}
 
     # --- Kafka
@@ -300,7 +312,7 @@ class Erasure:
         cassandra = self._settings.cassandra
         lifetimes = table_lifetimes(self._catalog.pipelines, self._settings.sink)
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
-            tables = SubjectTables(session, self._subject, self._catalog.pipelines)
+            tables = SubjectTables(session, self._subject, self._catalog.select_results())
             for table in describe_tables(session, cassandra.keyspace):
                 if table.layout is not None:
                     self._has_views = True
@@ -323,7 +335,7 @@ class Erasure:
         until_ms = max([self._expected.newest_ms, *(rows.newest_ms for rows in self._tables)])
         result_topics = {pipeline.name: pipeline.result_topic for pipeline in self._catalog.pipelines}
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
-            tables = SubjectTables(session, self._subject, self._catalog.pipelines)
+            tables = SubjectTables(session, self._subject, self._catalog.select_results())
             for rows in self._tables:
                 report(ProgressStep("tables", rows.table.name))
                 rows.expect(self._expected.offsets[rows.table.name], self._generation_of(rows.table.name))
@@ -338,7 +350,7 @@ class Erasure:
 
     def _generation_of(self, table: str) -> int:
         """Return the highest generation in which workers write a table."""
-        pipelines = [rule.pipeline for rule in self._catalog.alerts] if table == ALERTS_TABLE else []
+        pipelines = [*self._catalog.alert_sources.values()] if table == ALERTS_TABLE else []
         return max(map(self._deployment.generation, [table, *pipelines]))
 
     # --- archives

@@ -25,6 +25,7 @@ from fluvial.log.replays import MissingReplaysError, ReplayRecords
 from fluvial.log.versions import generation_of, last_version, version_of
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.planned import PlannedView
 from fluvial.query import QueryTable, key_text, parse_key
 from fluvial.query.tables import all_series, catalogues_of
 from fluvial.sinks.rows import time_buckets
@@ -87,7 +88,7 @@ class TableRows:
 class SubjectTables:
     """The rows of one subject in a keyspace. Blocking; all methods raise the driver's errors."""
 
-    def __init__(self, session: Any, subject: Subject, pipelines: Sequence[PlannedPipeline]) -> None:
+    def __init__(self, session: Any, subject: Subject, pipelines: Sequence[PlannedPipeline | PlannedView]) -> None:
         self._session = session
         self._subject = subject
         self._pipelines = pipelines

@@ -34,10 +34,15 @@ class Subject:
     field: str
     ids: frozenset[str]
 
-    def owns_alert(self, pipelines: Iterable[PlannedPipeline], pipeline_name: str, key: str) -> bool:
-        """Return whether an alert with this pipeline and key text is about the subject."""
-        fields = next((pipeline.key for pipeline in pipelines if pipeline.name == pipeline_name), ())
-        return any(name == self.field and part in self.ids for name, part in zip(fields, parse_key(key), strict=False))
+    def owns_alert(self, pipelines: Iterable[PlannedPipeline | PlannedView], pipeline_name: str, key: str) -> bool:
+        """Return whether an alert with this pipeline or view and key text is about the subject."""
+        source = next((pipeline for pipeline in pipelines if pipeline.name == pipeline_name), None)
+        if source is None:
+            return False
+        id_names = id_columns_of_view(source, self.field) if isinstance(source, PlannedView) else [self.field]
+        return any(
+            name in id_names and part in self.ids for name, part in zip(source.key, parse_key(key), strict=False)
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,7 +133,11 @@ class RecordMatcher:
     """Finds the records of a subject in one topic, in Kafka or in an archive."""
 
     def __init__(
-        self, topic: SearchedTopic, subject: Subject, pipelines: Collection[PlannedPipeline], schemas: SchemaSource
+        self,
+        topic: SearchedTopic,
+        subject: Subject,
+        pipelines: Collection[PlannedPipeline | PlannedView],
+        schemas: SchemaSource,
     ) -> None:
         self.topic = topic
         self._subject = subject

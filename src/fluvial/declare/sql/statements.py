@@ -1,16 +1,19 @@
 """Reads a text of ``CREATE TABLE`` and ``CREATE MATERIALIZED VIEW`` statements."""
 
 import re
+from dataclasses import replace
 
 from fluvial.declare.sql.grammar import check_syntax
 from fluvial.declare.sql.habits import STATEMENT_HABITS, refuse_habit
-from fluvial.declare.sql.options import read_options
+from fluvial.declare.sql.options import Option, read_options, suggest_name
 from fluvial.declare.sql.tables import read_table
 from fluvial.declare.sql.tokens import Cursor, Token
-from fluvial.declare.views import Location, SqlTable, View, check_name
+from fluvial.declare.views import Location, SqlTable, View, ViewAlert, check_name
 
 _HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
-_VIEW_OPTIONS = ("key",)
+_ALERT_OPTIONS = ("severity", "value", "bound")
+_VIEW_OPTIONS = ("key", "alert", *_ALERT_OPTIONS)
+_SEVERITIES = ("info", "warning", "critical")
 
 
 def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View]]:
@@ -60,6 +63,24 @@ def _read_view(cursor: Cursor, name: Token) -> View:
     check_syntax(select, tokens[0].location, f"view {name.name}")
     options = options or read_options(cursor, _VIEW_OPTIONS)
     cursor.expect(";", "end the statement before this with a semicolon")
+    view = View(name.name, select, location=tokens[0].location, alert=_read_alert(options))
     if key := options.get("key"):
-        return View(name.name, select, key.split_names(), location=tokens[0].location, key_location=key.location)
-    return View(name.name, select, location=tokens[0].location)
+        return replace(view, key=key.split_names(), key_location=key.location)
+    return view
+
+
+def _read_alert(options: dict[str, Option]) -> ViewAlert | None:
+    alert = options.get("alert")
+    details = [options[name] for name in _ALERT_OPTIONS if name in options]
+    if alert is not None and not isinstance(alert.value, bool):
+        alert.location.refuse(f"alert is {alert.value!r}", "write alert = true")
+    if alert is None or not alert.value:
+        if details:
+            details[0].location.refuse(f"only an alert has a {details[0].name}", "set alert = true, or remove it")
+        return None
+    for option in details:
+        if option.name == "severity" and option.value not in _SEVERITIES:
+            option.location.refuse(f"severity is {option.value!r}", suggest_name(str(option.value), _SEVERITIES))
+        if not isinstance(option.value, str):
+            option.location.refuse(f"{option.name} is {option.value!r}", "give the name of a column of the view")
+    return ViewAlert(location=alert.location, **{option.name: option.value for option in details})

@@ -16,9 +16,14 @@ def collect_alerts(graph: GraphDraft) -> None:
     """Fill ``alerts``. Each rule needs a name of its own."""
     pipelines = {pipeline.name: pipeline for pipeline in graph.pipelines}
     for rule in (rule for declaration in graph.declarations for rule in declaration.alerts):
-        if rule.name in graph.alerts:
+        if rule.name in graph.alerts or (rule.name in graph.views and graph.views[rule.name].declared.alert):
             raise PipelineError(f"two alert rules are named {rule.name!r}", hint="rename one")
         graph.alerts[rule.name] = rule
+        if rule.pipeline in graph.views:
+            raise PipelineError(
+                f"alert rule {rule.name!r}: {rule.pipeline} is a view",
+                hint="select the rows in a view WITH (alert = true) instead",
+            )
         if rule.pipeline not in pipelines:
             raise PipelineError(
                 f"alert rule {rule.name!r}: unknown pipeline {rule.pipeline!r}",

@@ -51,6 +51,7 @@ class PlannedView:
         types: the SQL type of each column of the nodes.
         labels: what people would call each; see `describe_column`.
         event_times: the time field of the topic of each table.
+        alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
     """
 
     declared: View
@@ -65,6 +66,7 @@ class PlannedView:
     types: Mapping[str, str]
     labels: Mapping[str, str]
     event_times: Mapping[str, str] = field(default_factory=dict)
+    alert_columns: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:
@@ -141,6 +143,8 @@ class PlannedView:
         ]
         edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
         plan = repr((self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored))
+        if self.declared.alert:
+            plan += repr(self.declared.alert)
         numbers: dict[str, int] = {}
 
         def renumber(match: re.Match[str]) -> str:

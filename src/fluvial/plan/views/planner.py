@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 
 from fluvial.declare.views import SqlColumn, SqlTable, View
+from fluvial.plan.views.alerts import plan_alert
 from fluvial.plan.views.builder import Builder
 from fluvial.plan.views.database import quote_name
 from fluvial.plan.views.folds import fold_totals
@@ -35,14 +36,16 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
         query = parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})")
         planner = QueryPlanner(builder, readables)
     result = planner.plan_query(query)
-    by_name = {table.name: table for table in tables}
-    pruned = prune_columns(result.node, set(result.columns))
-    nodes = tuple(_inputs_first(fold_totals(pruned, by_name, builder.types)))
     traits = result.node.traits
     names = {one.column: one.name for one in reversed(result.fields)}
     visible_key = [column for column in dict.fromkeys(traits.key) if column in names]
     times = [names[column] for column in visible_key if is_time(builder.types[column])]
     key = tuple(names[column] for column in visible_key if names[column] not in times) if view.key is None else view.key
+    by_name = {table.name: table for table in tables}
+    time = next((name for name in times if name not in key), None)
+    last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
+    pruned = prune_columns(last, {*result.columns, *alert_columns})
+    nodes = tuple(_inputs_first(fold_totals(pruned, by_name, builder.types)))
     return PlannedView(
         declared=view,
         upstream=upstream,
@@ -52,11 +55,12 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
             SqlColumn(one.name, builder.types[one.column], one.column not in traits.not_null) for one in result.fields
         ),
         key=key,
-        time=next((name for name in times if name not in key), None),
+        time=time,
         nodes=nodes,
         outputs=tuple(result.columns),
         types=builder.types,
         labels=builder.labels,
+        alert_columns=tuple(alert_columns),
     )
 
 

@@ -56,7 +56,7 @@ export function mount(root) {
 
   function drawHead({ range, from, to, rule, state, rules }) {
     const filter = (label, name, now, values) => select(label, name, now ?? "", [["", "all"], ...values.map((value) => [value, value])]);
-    renew(head, h("div", { class: "titleline" }, h("h1", {}, "Alerts")), h("div", { class: "toolbar" }, rangeBar({ range, shown: { from, to }, presets: PRESETS }), filter("Rule", "rule", rule, rules), filter("State", "state", state, ["firing", "resolved", "withdrawn"])));
+    renew(head, h("div", { class: "titleline" }, h("h1", {}, "Alerts")), h("div", { class: "toolbar" }, rangeBar({ range, shown: { from, to }, presets: PRESETS }), filter("Rule", "rule", rule, rules), filter("State", "state", state, ["firing", "resolved", "withdrawn", "suppressed"])));
   }
 
   return { update, unmount: () => asking?.abort() };
@@ -95,7 +95,7 @@ function row(alert, known) {
     h("td", {}, h("span", { class: `tag ${alert.state}` }, alert.state), alert.severity ? h("small", { class: "unit" }, ` ${alert.severity}`) : null),
     h("td", {}, alert.rule),
     h("td", {}, h("a", { href: chartOf(alert, known) }, keyLabel(alert.key ? splitKey(alert.key) : []))),
-    h("td", {}, instant(alert.at), h("small", { class: "unit" }, ` ${duration(length)}`)),
+    h("td", {}, instant(alert.at), length ? h("small", { class: "unit" }, ` ${duration(length)}`) : null),
     h("td", { class: "n main" }, `${alert.measure || "silence"} ${figure(alert.value)}`),
     h("td", { class: "n" }, figure(alert.bound)),
     h("td", { class: "n" }, figure(alert.peak)),
