@@ -58,7 +58,7 @@ dev: $(VENV)/.packages ## editable installation, to develop fluvial
 demo: $(VENV)/.wheel ## start servers and a pipeline with real and simulated events
 	$(BIN)/fluvial demo
 
-example: $(VENV)/.wheel ## run an application of examples/ on the local cluster: NAME=energy, weather, social or shop
+example: $(VENV)/.wheel ## run an application of examples/ on the local cluster: NAME=fleet, shop or another folder
 	@test -f examples/$(NAME)/run.sh || { echo "choose NAME= from:" $(patsubst examples/%/run.sh,%,$(wildcard examples/*/run.sh)); exit 2; }
 	$(BIN)/fluvial up
 	cd examples/$(NAME) && PATH="$(CURDIR)/$(BIN):$$PATH" FLUVIAL_CLUSTER_DIR="$${FLUVIAL_CLUSTER_DIR:-$(CURDIR)/.fluvial}" sh run.sh

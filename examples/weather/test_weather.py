@@ -1,7 +1,9 @@
+from pathlib import Path
 from statistics import mean
 
 import pytest
 
+from fluvial import Declaration
 from fluvial.testing import run
 
 from .declaration import DECLARATION
@@ -10,9 +12,11 @@ from .generate import STATIONS, generate_observations
 OBSERVATIONS = list(generate_observations())
 
 
-@pytest.fixture(scope="module")
-def tables():
-    return run(DECLARATION, OBSERVATIONS, until="2026-07-16").tables
+@pytest.fixture(scope="module", params=["python", "sql"])
+def tables(request):
+    sql = Path(__file__).with_name("views.sql").read_text()
+    declaration = Declaration.from_sql(sql) if request.param == "sql" else DECLARATION
+    return run(declaration, OBSERVATIONS, until="2026-07-16").tables
 
 
 def test_the_fleet_has_the_mean_of_all_observations_and_the_hottest_stations(tables):

@@ -18,7 +18,7 @@ from support.deployment import configured
 from support.page_layout import overflow_px
 from support.ports import PORTS
 
-SHOWN = ".readout tbody tr:visible, .ranking .item, .parts tbody tr, .fleet tbody tr"
+SHOWN = ".readout tbody tr:visible, .ranking .item, .parts tbody tr, .fleet tbody tr, .result tbody tr"
 
 
 @contextmanager
@@ -63,7 +63,7 @@ def check_page(settings: Settings, folder: Path) -> None:
         expect.set_options(timeout=60_000)
         page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
         page.on("pageerror", lambda error: errors.append(str(error)))
-        _visit_views(page, url, [pipeline.name for pipeline in load_catalog(settings).pipelines])
+        _visit_views(page, url, [result.name for result in load_catalog(settings).select_results()])
         browser.close()
     assert errors == []
 
@@ -72,7 +72,7 @@ def _visit_views(page: Page, url: str, tables: list[str]) -> None:
     page.goto(f"{url}/?view=pipeline")
     expect(page.locator(".node")).to_have_count(len(httpx.get(f"{url}/v1/declaration").json()["graph"]))
     for table in tables:
-        page.locator(".node").get_by_role("link", name=table, exact=True).click()
+        page.locator(".node").get_by_role("link", name=table, exact=True).first.click()
         page.locator(f"{SHOWN}, .state.failed, .state.empty").first.wait_for()
         assert page.locator(".state.failed, .state.empty").all_text_contents() == [], table
         assert overflow_px(page) == 0, table
