@@ -78,12 +78,13 @@ class FeedConnector:
 
     ``deletions`` has one entry per pseudonym key, the current one last: the author of a deleted account has another
     pseudonym with each key. So has ``table``, if a changing table also gets the posts, edits and deletions.
+    ``posts`` is None if only that table gets posts.
     """
 
     def __init__(
         self,
         source: FeedSource,
-        posts: EventValidator,
+        posts: EventValidator | None,
         deletions: Sequence[EventValidator],
         publisher: Publisher,
         cursors: FeedCursors,
@@ -165,7 +166,7 @@ class FeedConnector:
 
     async def _publish(self, batch: list[FeedMessage], cursor: str | None) -> str | None:
         posts = [f for f in batch if f.kind == "post" and self._is_new(f)]
-        self._count("post", posts, await self._publish_events(self._posts, posts))
+        self._count("post", posts, await self._publish_events(self._posts or self._table[-1], posts))
         gone = [f for f in batch if f.kind == "deletion" and self._is_new(f)]
         self._count("deletion", gone, await self._publish_events(self._deletions[-1], gone))
         accounts = [f for f in gone if f.fields["post_id"].endswith(ALL_POSTS)]
@@ -173,7 +174,8 @@ class FeedConnector:
             await self._publish_events(earlier, accounts)
         edits = [message for message in batch if message.kind == "edit"]
         if self._table:
-            accepted = [message for message in (*posts, *gone) if _name(message) in self._recent]
+            unwritten = [*posts, *gone] if self._posts else gone
+            accepted = [message for message in unwritten if _name(message) in self._recent]
             await self._publish_rows(accepted, edits, accounts)
         elif edits:
             self.counts["other"] += len(edits)

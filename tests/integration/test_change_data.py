@@ -1,7 +1,8 @@
-"""Debezium's records through copier, worker, sink and Cassandra."""
+"""Changes from Debezium and feeds through copier, worker, sink and Cassandra."""
 
 import json
 import runpy
+from pathlib import Path
 
 import pytest
 
@@ -32,3 +33,14 @@ def test_views_over_a_recording_in_several_partitions_equal_postgresql(cluster_s
         (tmp_path / "inferred.py").write_text(views.commands.run("infer", source.name).out)
         [table] = runpy.run_path(str(tmp_path / "inferred.py"))["DECLARATION"].tables
         assert (table.primary_key, table.source.format) == (("id",), "debezium")
+
+
+def test_a_feed_fills_the_table_of_its_guide(cluster_settings, tmp_path):
+    sql = (Path(__file__).parents[2] / "docs" / "feeds.md").read_text().partition("```sql")[2].partition("```")[0]
+    post = {"post_id": "1", "author_id": "ada", "network": "n", "event_time": "2026-03-01T12:00:00Z", "text": "#rain"}
+    (tmp_path / "posts.ndjson").write_text(json.dumps(post) + "\n")
+    with deployed_views(cluster_settings, tmp_path, sql) as views:
+        views.commands.environment["FLUVIAL_GATEWAY__PSEUDONYMS"] = "social.posts:author_id,posts:author_id"
+        assert views.commands.run("feed", "ndjson", "--file", "posts.ndjson", "--table", "posts").out.startswith("1 ")
+        views.catch_up()
+        assert views.read("hashtag_posts").to_pylist() == [{"hashtag": "rain", "posts": 1}]

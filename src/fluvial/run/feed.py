@@ -102,8 +102,12 @@ async def run_feed(
     with stop_on_signal() as stop, Registry(settings.registry) as registry:
         table = await asyncio.to_thread(table_validators, settings, catalog, registry, table_name) if table_name else []
         await asyncio.to_thread(_create_topics, settings.kafka)
-        posts, deletions = await asyncio.to_thread(feed_validators, settings, catalog, registry)
-        counted = await asyncio.to_thread(partition_counts, settings.kafka, {settings.kafka.topic(POSTS_TOPIC)})
+        if table and settings.kafka.topic(POSTS_TOPIC) not in catalog.event_topics:  # a deployment with only views
+            posts = None
+            deletions = await asyncio.to_thread(_deletion_validators, settings, registry)
+        else:
+            posts, deletions = await asyncio.to_thread(feed_validators, settings, catalog, registry)
+        counted = await asyncio.to_thread(partition_counts, settings.kafka, {(posts or table[-1]).topic})
         clock_ms = await asyncio.to_thread(event_clock, settings.kafka, counted)
         # Posts after a lost one would advance the watermark. The lost one would then be late when the feed reads it
         # again.
@@ -156,7 +160,15 @@ def _create_topics(kafka: KafkaSettings) -> None:
 def feed_validators(
     settings: Settings, catalog: Catalog, registry: Registry
 ) -> tuple[EventValidator, list[EventValidator]]:
-    """Return the validator of posts, and validators of deletions: one for each pseudonym key.
+    """Return the validator of posts, and those of deletions."""
+    posts = event_topic(catalog, settings.kafka.topic(POSTS_TOPIC))
+    return event_validator(settings, posts, registry, settings.gateway.pseudonyms), _deletion_validators(
+        settings, registry
+    )
+
+
+def _deletion_validators(settings: Settings, registry: Registry) -> list[EventValidator]:
+    """Return validators of deletions: one for each pseudonym key.
 
     An author's pseudonym is the same in both topics.
     """
@@ -169,10 +181,7 @@ def feed_validators(
         p.replace(f"{posts}:", f"{deletions}:") for p in pseudonyms.split(",") if p.strip().rpartition(":")[2] in names
     )
     keys = pseudonym_keys(settings.gateway.pseudonym_keys) if deletion_pseudonyms else (None,)
-    return (
-        event_validator(settings, event_topic(catalog, posts), registry, pseudonyms),
-        [event_validator(settings, gone, registry, deletion_pseudonyms, key) for key in keys],
-    )
+    return [event_validator(settings, gone, registry, deletion_pseudonyms, key) for key in keys]
 
 
 def table_validators(settings: Settings, catalog: Catalog, registry: Registry, name: str) -> list[EventValidator]:
