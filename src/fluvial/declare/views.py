@@ -3,7 +3,6 @@
 from dataclasses import dataclass, field
 from typing import NoReturn
 
-from fluvial.avro.sql_types import ORIGIN_TYPES
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
 
@@ -84,10 +83,9 @@ class SqlTable:
     location: Location = field(default=Location(), compare=False)
 
     @property
-    def origin_columns(self) -> tuple[SqlColumn, ...]:
-        """The further fields of its records if these are change data. They take the place of a version; views don't see them."""
-        is_change_data = self.source is not None and self.source.format == "debezium"
-        return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values())) if is_change_data else ()
+    def has_change_data(self) -> bool:
+        """Whether its records are Debezium's, which the database's log orders instead of a ``version``."""
+        return self.source is not None and self.source.format == "debezium"
 
     @property
     def identity_columns(self) -> tuple[str, ...]:

@@ -50,7 +50,7 @@ def describe_view(view: PlannedView) -> dict[str, str]:
             "time": table.time,
             "identity": ", ".join(table.identity_columns),
             "primary key": ", ".join(table.primary_key),
-            "version": "the database's log" if table.origin_columns else ", ".join(table.version),
+            "version": "the database's log" if table.has_change_data else ", ".join(table.version),
             "deleted": table.deleted,
         }
         parts |= {f"{option} of {name}": value for option, value in options.items() if value}

@@ -8,6 +8,7 @@ from fluvial.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, take
 from fluvial.declare.views import SqlColumn, SqlTable
+from fluvial.plan.views.table_schemas import origin_columns
 
 # Only topics that are declared in Python can have times beyond this one, which DuckDB could not represent.
 _MAX_MS = 9 * 10**15
@@ -18,7 +19,7 @@ def events_to_arrow(table: SqlTable, events: EventColumns, rows: I64, schema: pa
     if not len(schema):
         return pa.table({"": pa.nulls(len(rows))}).select([])
     declared = {
-        column.name: column for column in (*table.columns, *table.origin_columns, SqlColumn(TOMBSTONE, "BOOLEAN"))
+        column.name: column for column in (*table.columns, *origin_columns(table), SqlColumn(TOMBSTONE, "BOOLEAN"))
     }
     arrays = []
     for field in schema:

@@ -10,6 +10,7 @@ from fluvial.avro.sql_types import ORIGIN_TYPES, TOMBSTONE
 from fluvial.columnar.records import I64, Mask
 from fluvial.declare.views import SqlTable
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access
+from fluvial.plan.views.table_schemas import origin_columns
 from fluvial.stream_apps.operators.views.change_data import SKIPS_TOMBSTONE, apply_change_data
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,
@@ -49,12 +50,12 @@ class StoredTable:
     def __init__(self, table: SqlTable, fields: Sequence[str], workspace: Workspace, partition: int) -> None:
         self.declared = table
         self._partition = partition
-        types = _KEY_TYPES | {column.name: column.type for column in (*table.columns, *table.origin_columns)}
+        types = _KEY_TYPES | {column.name: column.type for column in (*table.columns, *origin_columns(table))}
         if table.primary_key:
-            fields = [*fields, TOMBSTONE, *(column.name for column in table.origin_columns)]
+            fields = [*fields, TOMBSTONE, *(column.name for column in origin_columns(table))]
             types[TOMBSTONE] = "BOOLEAN"
         self.schema = workspace.schema_of(fields, types)
-        if table.origin_columns:
+        if table.has_change_data:
             fields = [*fields, SKIPS_TOMBSTONE]
             types[SKIPS_TOMBSTONE] = "BOOLEAN"
         # Events without an identity are never looked up.
@@ -126,7 +127,7 @@ class StoredTable:
         scopes = hash_rows(records, table.primary_key)
         ids = hash_rows(records, table.primary_key, seed=1 + self._partition)
         records = with_columns(records, {SCOPE: scopes, POSITION: np.zeros_like(ids), ID: ids})
-        if table.origin_columns:
+        if table.has_change_data:
             return self._without_deleted(consolidate(pa.concat_tables(apply_change_data(self.store, records))))
         stored = self.store.read(Regions.of_sorted((np.sort(scopes), np.zeros_like(ids), ids)))
         versions = pa.concat_tables([stored, records.select(stored.schema.names)])
@@ -146,7 +147,7 @@ class StoredTable:
 
     def _without_deleted(self, changes: pa.Table) -> pa.Table:
         is_deleted = pc.or_(changes[TOMBSTONE], changes[self.declared.deleted or TOMBSTONE].fill_null(False))
-        hidden = [TOMBSTONE, SKIPS_TOMBSTONE, *ORIGIN_TYPES] if self.declared.origin_columns else [TOMBSTONE]
+        hidden = [TOMBSTONE, SKIPS_TOMBSTONE, *ORIGIN_TYPES] if self.declared.has_change_data else [TOMBSTONE]
         return changes.drop_columns(hidden).filter(pc.invert(is_deleted))
 
     def _find_buried(self, versions: pa.Table, order: I64, newest: I64, first_record: int) -> Mask:

@@ -81,7 +81,7 @@ def _check_event_table(table: SqlTable, options: Mapping[str, Option]) -> None:
     for name in ("version", "deleted"):
         if name in options:
             options[name].location.refuse(f"{name} is an option of changing tables", hint)
-    if table.source and table.source.format == "debezium":
+    if table.has_change_data:
         options["format"].location.refuse("change data needs a changing table", hint)
     if table.time is None:
         times = (column.name for column in table.columns if re.fullmatch(_TIME_TYPES, column.type))
@@ -96,7 +96,7 @@ def _check_changing_table(table: SqlTable, options: Mapping[str, Option]) -> Non
         options["identity"].location.refuse(
             "a table with a primary key has no identity", "remove identity, or the PRIMARY KEY if rows never change"
         )
-    if table.origin_columns and "version" in options:
+    if table.has_change_data and "version" in options:
         options["version"].location.refuse("the database's log is the version of change data", "remove version")
     if table.key and table.key not in table.primary_key:
         options["key"].location.refuse(

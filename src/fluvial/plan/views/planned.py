@@ -11,6 +11,7 @@ from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.steps import Step
 from fluvial.plan.views.nodes import SHUFFLE, Exchange, Fold, Node, Recompute, Scan
 from fluvial.plan.views.results import derive_layout
+from fluvial.plan.views.table_schemas import origin_columns
 
 SHUFFLE_SUFFIX = ".shuffle"
 # A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
@@ -132,7 +133,7 @@ class PlannedView:
     def digest(self) -> str:
         """A digest of the plan. Formatting, comments and columns of tables that it does not read have no influence."""
         tables = [
-            (t.name, t.key, t.time, t.identity, t.primary_key, t.version or t.origin_columns, t.deleted)
+            (t.name, t.key, t.time, t.identity, t.primary_key, t.version or origin_columns(t), t.deleted)
             for t in self.tables.values()
         ]
         stored = [

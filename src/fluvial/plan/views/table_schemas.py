@@ -6,6 +6,7 @@ from typing import Any
 from fluvial.avro.schema import ColumnSpec, column_layout, parse_type
 from fluvial.avro.sql_types import (
     MICROS,
+    ORIGIN_TYPES,
     RECORD_TIME,
     SQL_TABLE,
     SQL_TYPE,
@@ -42,7 +43,7 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         PipelineError: a table cannot have the type of a column.
     """
     time = _event_time(table)
-    fields = [_as_field(table, column) for column in (*table.columns, *table.origin_columns)]
+    fields = [_as_field(table, column) for column in (*table.columns, *origin_columns(table))]
     if time is not None:
         fields.append({"name": MICROS, "type": "int", "default": 0, "doc": f"The microseconds after {time}: 0 to 999."})
     if table.primary_key:
@@ -56,6 +57,11 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
         "deleted": table.deleted,
     }
     return {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
+
+
+def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
+    """Return the further fields that the records of change data have. Views don't see them."""
+    return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values())) if table.has_change_data else ()
 
 
 def table_topic(table: SqlTable) -> Topic:
@@ -113,6 +119,6 @@ def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
         avro_type["logicalType"] = avro_type["logicalType"].replace("micros", "millis")
     # A deletion has only the primary key, and a truncation not even that.
     is_optional = column.name not in table.primary_key if table.primary_key else column.is_nullable
-    if is_optional or table.origin_columns:
+    if is_optional or table.has_change_data:
         return {"name": column.name, "type": ["null", avro_type], "default": None, SQL_TYPE: column.type}
     return {"name": column.name, "type": avro_type, SQL_TYPE: column.type}
