@@ -107,6 +107,8 @@ def open_database(memory_bytes: int, threads: int) -> Any:
             "autoload_known_extensions": False,
             "autoinstall_known_extensions": False,
             "allow_persistent_secrets": False,
+            # DuckDB takes a `RemoteTable` for a tiny one, and would compare all pairs of rows in an ASOF join.
+            "asof_loop_join_threshold": 0,
         }
     )
     database.execute(

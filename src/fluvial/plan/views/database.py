@@ -40,6 +40,8 @@ def open_database(memory_bytes: int, spill_folder: str = "") -> Any:
             "autoload_known_extensions": False,
             "autoinstall_known_extensions": False,
             "allow_persistent_secrets": False,
+            # DuckDB takes an Arrow stream for a tiny table, and would compare all pairs of rows in an ASOF join.
+            "asof_loop_join_threshold": 0,
         }
     )
     database.execute(
