@@ -99,7 +99,7 @@ class _DuplicateFinder:
             position = positions[entries["line"][positions + 1].argmin()]
             first, second = ((paths[entry["file"]], int(entry["line"])) for entry in entries[position : position + 2])
             note = (
-                f"{kind} events have the same {fields}. A window counts the first one and drops the others as duplicates "
+                f"{kind} events have the same {fields}. Only the first one counts, and the others are duplicates "
                 f"({len(positions):,} found). If they are separate events, fill {self._identity.choices[0]} from "
                 "columns that tell them apart, with --map or --hash"
             )

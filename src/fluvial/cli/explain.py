@@ -71,12 +71,23 @@ def describe_graph(
             "event": topic.event,
             "record_key": topic.key,
             "event_time": topic.event_time,
+            **_describe_table_keys(catalog, name),
             "source": topic.source and _describe_source(catalog, topic),
             "readers": readers(name),
         }
         for name, topic in catalog.event_topics.items()
         if readers(name) or name in table_topics
     ]
+
+
+def _describe_table_keys(catalog: "Catalog", topic: str) -> dict[str, Any]:
+    """A `Topic` only names a key of one text or integer, but that of a SQL table may have any columns."""
+    from fluvial.avro.sql_types import SQL_TABLE
+
+    if (rules := catalog.schema_of(topic).get(SQL_TABLE)) is None:
+        return {}
+    key = ", ".join(rules["record_key"])
+    return {"record_key": f"({key})" if len(rules["record_key"]) > 1 else key, "primary_key": rules["primary_key"]}
 
 
 def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
@@ -145,8 +156,11 @@ def _describe_identity(pipeline: "PlannedPipeline") -> list[str]:
 
 
 def _topic_lines(topic: dict[str, Any]) -> list[str]:
+    primary_key = ", ".join(topic.get("primary_key", ()))
     key = topic["record_key"] or "none"
-    head = f"topic {topic['topic']}: {topic['event']}, record key {key}, time {topic['event_time']}"
+    # No time decides anything in a changing table.
+    kind = f"a changing table with primary key ({primary_key})" if primary_key else f"time {topic['event_time']}"
+    head = f"topic {topic['topic']}: {topic['event']}, record key {key}, {kind}"
     return [head, *(_source_lines(topic["source"]) if topic["source"] else ()), *_reader_lines(topic["readers"])]
 
 

@@ -367,9 +367,14 @@ def _key(table: QueryTable, key: Sequence[str]) -> tuple[Any, ...]:
     if len(key) != len(names):
         arguments = " ".join([table.name, *(name.upper() for name in names)])
         keyless = "time only" if table.time else "no key"
+        hint = f"fluvial query {arguments}"
+        if table.layout is not None:
+            hint += f', or for all rows: fluvial sql "FROM {table.name}"'
+        elif table.time:
+            hint += " --from -1h"
         raise QueryError(
             f"{table.name} is read by {' and '.join(names) or keyless}, given {_plural(len(key), 'key')}",
-            hint=f"fluvial query {arguments}" + (" --from -1h" if table.time else ""),
+            hint=hint,
         )
     return tuple(
         text if table.layout and text == NULL_KEY else key_value(text, kind, name)

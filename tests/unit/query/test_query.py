@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial.columnar.arrow import KeyTextError
+from fluvial.columnar.view_layout import ViewLayout
 from fluvial.query import QueryError, QueryTable, TimeRange, iso, key_text, parse_key, plan, resolve
 from fluvial.query.plan import buckets_of
 
@@ -29,6 +30,15 @@ def to_ms(moment: datetime) -> datetime:
 
 
 moments = st.datetimes(datetime(1970, 1, 2), datetime(2100, 1, 1), timezones=st.just(UTC)).map(to_ms)
+
+
+def test_view_without_its_key_points_to_sql() -> None:
+    layout = ViewLayout("cohorts", (("week", "BIGINT"), ("cohort", "DATE")), ("week",), "cohort", "month", 0)
+    columns = (("week", "bigint"), ("cohort", "date"))
+    table = QueryTable("fluvial", "cohorts", columns[:1], "month", "cohort", columns, layout=layout)
+    with pytest.raises(QueryError) as refusal:
+        plan(table, [[]])
+    assert refusal.value.hint == 'fluvial query cohorts WEEK, or for all rows: fluvial sql "FROM cohorts"'
 
 
 def test_query_selects_one_partition_and_a_half_open_range() -> None:
