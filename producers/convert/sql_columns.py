@@ -14,6 +14,7 @@ import pyarrow.compute as pc
 
 from fluvial.avro.sql_types import SqlType
 from fluvial.avro.sql_values import column_of, find_misfits, member_values, stored_values
+from fluvial.columnar.arrow_columns import mask_of
 from fluvial.columnar.columns import take_or_null
 from fluvial.columnar.records import Column, Doubles
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, store_scalar
@@ -26,7 +27,6 @@ from fluvial.producers.convert.values import (
     decoded_array,
     fill_nulls,
     mark_lists,
-    mask_of,
     mixed_values,
     to_doubles,
     to_utf8,

@@ -8,7 +8,6 @@ shape shows it.
 """
 
 from collections.abc import Sequence
-from itertools import accumulate
 
 from fluvial.producers.convert.units import known_unit
 from fluvial.producers.files.column_names import QUANTITY_NAME, names_sensor
@@ -73,4 +72,7 @@ def _fill_merged(levels: Sequence[list[str]]) -> list[list[str]]:
 
 
 def _fill_rightwards(cells: list[str]) -> list[str]:
-    return list(accumulate(cells, lambda left, cell: cell or left))
+    filled = cells[:1]
+    for cell in cells[1:]:
+        filled.append(cell or filled[-1])
+    return filled

@@ -54,7 +54,9 @@ class Dataflow:
             number: Mapper(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
         }
         self.recomputers = {
-            number: (Folder if isinstance(node, Fold) else Recomputer)(node, view.types, workspace, partition)
+            number: Folder(node, view.types, workspace, partition)
+            if isinstance(node, Fold)
+            else Recomputer(node, view.types, workspace, partition)
             for number, node in own.items()
             if isinstance(node, Recompute)
         }

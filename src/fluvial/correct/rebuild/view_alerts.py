@@ -48,7 +48,7 @@ def _divide(alerts: Sequence[Alert], partitions: int) -> Iterator[tuple[int, Ale
     keys = pa.table({"key": pa.array([alert.key for alert in alerts], pa.large_string())})
     targets = hash_rows(keys, ["key"]) % partitions
     for partition in range(partitions):
-        own = [alerts[number] for number in np.flatnonzero(targets == partition)]
+        own = [alerts[number] for number in np.flatnonzero(targets == partition).tolist()]
         for first in range(0, len(own), ALERTS_PER_MARK):
             yield partition, AlertMark(inherited=own[first : first + ALERTS_PER_MARK])
         yield partition, AlertMark(through=MAX_OFFSET)
