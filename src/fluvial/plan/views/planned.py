@@ -3,7 +3,7 @@
 import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields, is_dataclass
 from functools import cached_property
 
 from fluvial.columnar.view_layout import ViewLayout
@@ -143,15 +143,27 @@ class PlannedView:
             if column.name in self.fields_of(table.name)
         ]
         edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
-        plan = repr((self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored))
+        plan = repr(
+            _without_defaults((self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored))
+        )
         if self.declared.alert:
-            plan += repr(self.declared.alert)
+            plan += repr(_without_defaults(self.declared.alert))
         numbers: dict[str, int] = {}
 
         def renumber(match: re.Match[str]) -> str:
             return f"{numbers.setdefault(match[0], len(numbers))}:{self.types.get(match[0])}"
 
         return hashlib.sha256(re.sub(r"__c\d+", renumber, plan).encode()).hexdigest()[:16]
+
+
+def _without_defaults(value: object) -> object:
+    """Return dataclasses as plain values, without the fields that have their default, so that adding one changes no digest."""
+    if is_dataclass(value):
+        names = [one.name for one in fields(value) if one.repr and getattr(value, one.name) != one.default]
+        return type(value).__name__, {name: _without_defaults(getattr(value, name)) for name in names}
+    if isinstance(value, Mapping):
+        return {key: _without_defaults(item) for key, item in value.items()}
+    return [_without_defaults(item) for item in value] if isinstance(value, tuple | list) else value
 
 
 @dataclass(frozen=True)
