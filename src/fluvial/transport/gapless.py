@@ -23,7 +23,7 @@ from fluvial.columnar.records import I64, Spans
 from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
 from fluvial.transport.partitioner import NO_KEY, partition_for
-from fluvial.transport.producer import ProducerOptions, ProducerThread, ReportCallback
+from fluvial.transport.producer import ProducerOptions, ProducerThread, ReportCallback, describe_timeout
 
 # What is known about a topic expires: it may get more partitions, and brokers forget a producer that is idle for a day.
 METADATA_SECONDS = 300.0
@@ -46,9 +46,13 @@ class GaplessProducerThread(ProducerThread):
 
     def __init__(self, options: ProducerOptions) -> None:
         super().__init__(options)
-        self._config |= {"enable.gapless.guarantee": True, "message.timeout.ms": 0}
+        self._config |= {"enable.gapless.guarantee": True}
         self._config["logger"].addFilter(_is_for_users)
         self._topics: dict[str, _Topic] = {}
+
+    def expire(self, chunk: DeliveryChunk) -> None:
+        """Stop, so that no later record overtakes the chunk."""
+        self.stop(describe_timeout(chunk.delivery.topic, self._options.timeout_seconds))
 
     def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         name = chunk.delivery.topic

@@ -78,7 +78,8 @@ class ProducerThread:
             "enable.idempotence": True,
             "partitioner": "murmur2_random",
             "linger.ms": options.linger_ms,
-            "message.timeout.ms": int(1000 * options.timeout_seconds),
+            # See `expire`.
+            "message.timeout.ms": 0,
             "topic.metadata.propagation.max.ms": int(1000 * MISSING_SECONDS),
             # No limits: the publisher waits for capacity, whereas a full queue would refuse records.
             "queue.buffering.max.messages": 0,
@@ -91,6 +92,7 @@ class ProducerThread:
         self._stop_reason: str | None = None
         self._last_sent_at = float("-inf")
         self._is_starting = True
+        self._expired_topic = ""
         self._skips_linger = False
 
     def start(self) -> None:
@@ -108,6 +110,25 @@ class ProducerThread:
     def hurry(self) -> None:
         """Send the queued records without waiting for others."""
         self._enqueue(self._skip_linger)
+
+    def expire(self, chunk: DeliveryChunk) -> None:
+        """Give up a chunk that has waited too long, and with it all unacknowledged records.
+
+        If librdkafka let only the old ones expire, it would send the others again in a new epoch. A broker that has stored them
+        and waits for its replicas would then store them twice.
+        """
+        self._enqueue(partial(self._start_over, chunk))
+
+    def _start_over(self, chunk: DeliveryChunk) -> None:
+        if not chunk.open:
+            return
+        self._expired_topic = chunk.delivery.topic
+        while len(self._client):  # a request that is partly sent can only be purged after its timeout
+            self._client.purge()
+            self._client.flush(POLL_SECONDS)
+            self._poll()
+        # Its sequence numbers may be in use, so a broker could take new records for repetitions.
+        self._client = Producer(self._config)
 
     def _enqueue(self, job: Callable[[], None]) -> None:
         self._jobs.put(job)
@@ -244,6 +265,8 @@ class ProducerThread:
             self._settled_chunks.append(chunk)
 
     def _describe_failure(self, error: KafkaError, topic: str, key: bytes | None, partition: int | None) -> str:
+        if self._expired_topic and error.code() in (KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT):
+            return describe_timeout(self._expired_topic, self._options.timeout_seconds)
         if error.code() == KafkaError._MSG_TIMED_OUT:
             return describe_timeout(topic, self._options.timeout_seconds)
         if error.code() == KafkaError._UNKNOWN_PARTITION and partition not in (None, BY_KEY):

@@ -20,7 +20,7 @@ from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
 from fluvial.transport.gapless import GaplessProducerThread
 from fluvial.transport.outgoing import OutgoingRecords, from_columns, from_records
 from fluvial.transport.outgoing import ProducerRecord as ProducerRecord
-from fluvial.transport.producer import CLOSED, ProducerOptions, ProducerThread, describe_timeout
+from fluvial.transport.producer import CLOSED, ProducerOptions, ProducerThread
 from fluvial.transport.record_batches import header_value
 
 MAX_IN_FLIGHT_BYTES = 128 << 20
@@ -38,7 +38,8 @@ class Publisher:
 
     Use it as an async context manager; leaving it waits for all records in flight.
     ``broken`` is set when nothing can be published any more (`fatal`). ``max_in_flight`` limits the number of unacknowledged
-    records, whose size is limited to 128 MiB. A record that is not acknowledged within ``timeout_seconds`` has failed.
+    records, whose size is limited to 128 MiB. A record that is not acknowledged within ``timeout_seconds`` has failed,
+    and so have the others that are unacknowledged at that moment.
     A record waits at most ``linger_ms`` for others of its partition, and not at all after a pause of that length.
 
     ``gapless``: after a record has failed, no later one reaches its partition. Everything that is still queued fails as well,
@@ -200,16 +201,15 @@ class Publisher:
             self._settle(chunk, chunk.records, self._fatal or CLOSED)
             return
         self._producer.send(chunk, records)
-        if self._gapless:  # otherwise, librdkafka lets records expire
-            self._unacknowledged.add(chunk)
-            if self._next_check is None:
-                self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)
+        self._unacknowledged.add(chunk)
+        if self._next_check is None:
+            self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)
 
     def _check_timeouts(self) -> None:
         self._next_check = None
         if (chunk := self._unacknowledged.overdue()) is not None:
-            self._producer.stop(describe_timeout(chunk.delivery.topic, self._options.timeout_seconds))
-        elif self._unacknowledged:
+            self._producer.expire(chunk)
+        if self._unacknowledged:
             self._next_check = self._loop.call_later(CHECK_SECONDS, self._check_timeouts)
 
     def _on_settled(self, chunks: Sequence[DeliveryChunk]) -> None:

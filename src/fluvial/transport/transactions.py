@@ -55,6 +55,7 @@ class TransactionalProducerThread(ProducerThread):
         self._config |= {
             "transactional.id": transactional_id,
             "transaction.timeout.ms": timeout_ms,
+            "message.timeout.ms": timeout_ms,
             "socket.timeout.ms": min(self._config["socket.timeout.ms"], timeout_ms),
             "retry.backoff.ms": RETRY_BACKOFF_MS,
             "statistics.interval.ms": STATISTICS_MS,
@@ -65,6 +66,9 @@ class TransactionalProducerThread(ProducerThread):
         self._is_in_transaction = False
         self._end_requests = 0
         self._statistics = ""
+
+    def expire(self, chunk: DeliveryChunk) -> None:
+        """Leave it to librdkafka: after an expired record, the transaction cannot be committed, so nothing counts twice."""
 
     def initialize(self) -> asyncio.Future[None]:
         """Fence earlier producers with the same id, and wait until their last transaction has ended."""

@@ -21,8 +21,9 @@ from fluvial.cassandra import PROTOCOL_VERSION, Purpose, close, connect, connect
 from fluvial.cluster.servers.cassandra import NODE_HOSTS
 from fluvial.errors import FluvialError
 from fluvial.settings import CassandraSettings, Consistency, KafkaSettings
+from fluvial.transport.bulk import BulkPublisher
 from fluvial.transport.connection import librdkafka_config
-from fluvial.transport.publisher import ProducerRecord, Publisher
+from fluvial.transport.publisher import ProducerRecord
 from support.trials.checks import read_topic
 from support.trials.report import Outcome
 from support.trials.servers import whole
@@ -135,7 +136,7 @@ class Writer(NumberedRequests):
         super().__init__(rate)
         self._topic, self._partitions = topic, partitions
         self._loop = asyncio.new_event_loop()
-        self._publisher = Publisher(kafka, timeout_seconds=give_up_seconds)
+        self._publisher = BulkPublisher(kafka, timeout_seconds=give_up_seconds)
         self._loop.run_until_complete(self._publisher.__aenter__())
 
     def send(self, number: int) -> None:

@@ -159,6 +159,22 @@ async def test_expired_records_are_not_acknowledged(kafka: MockKafka) -> None:
             await (await publisher.publish(TOPIC, KEYS, KEYS, partition=1))
 
 
+async def test_younger_records_expire_too_and_are_not_sent_again(
+    kafka: MockKafka, publisher_class: type[Publisher]
+) -> None:
+    kafka.take_away(TOPIC, 1)
+    async with publisher_class(kafka.settings) as publisher:
+        old = await publisher.publish(TOPIC, KEYS, KEYS, partition=1)
+        publisher._unacknowledged._now += 121
+        young = await publisher.publish(TOPIC, KEYS, KEYS, partition=1)
+        for delivery in (old, young):
+            with pytest.raises(PublishError, match="did not acknowledge"):
+                await asyncio.wait_for(delivery, 60)
+        kafka.give_back(TOPIC, 1)
+        await (await publisher.publish(TOPIC, KEYS[:1], KEYS[:1], partition=1))
+    assert len(list(read_to_end(kafka.settings, TOPIC, 2))) == 1
+
+
 async def test_records_that_a_stopping_producer_drops_are_not_acknowledged(
     kafka: MockKafka, publisher: Publisher
 ) -> None:
