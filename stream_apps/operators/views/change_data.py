@@ -54,7 +54,7 @@ def is_older(record: Origin, stored: Origin) -> bool:
 
 
 def apply_change_data(store: Store, records: pa.Table) -> Iterator[pa.Table]:
-    """Store records that have the keys of the store, and yield its changes."""
+    """Store records that have the keys of the store, and yield the changes of its rows."""
     records = with_columns(records, {SKIPS_TOMBSTONE: np.zeros(len(records), np.bool_)}).select(store.schema.names)
     begin = 0
     for row in np.flatnonzero(records[IS_TRUNCATION].fill_null(False).to_numpy()).tolist():
@@ -92,7 +92,10 @@ def _replace_rows(store: Store, records: pa.Table) -> pa.Table:
     columns = {name: versions[name].take(origin_rows) for name in ORIGIN_TYPES} | {SKIPS_TOMBSTONE: skips_tombstone}
     written = _with_keys(with_columns(take_rows(versions, rows), columns), np.array(list(changed)))
     replaced = take_rows(stored, np.array([key in changed for key in old_states], np.bool_))
-    return store.write(pa.concat_tables([with_sign(replaced, REMOVED), written]))
+    changes = store.write(pa.concat_tables([with_sign(replaced, REMOVED), written]))
+    # Views must not see a change of `SKIPS_TOMBSTONE` alone: it only exists if a batch ends before the tombstone.
+    unchanged_ids = [key[1] for key, old in old_states.items() if states[key].row == old.row]
+    return take_rows(changes, ~np.isin(numbers_of(changes, ID), np.array(unchanged_ids, np.int64)))
 
 
 def _stack_keys(rows: pa.Table) -> I64:

@@ -10,6 +10,7 @@ from functools import cache
 
 import fastavro
 import numpy as np
+import pyarrow as pa
 import pytest
 from google.protobuf import message_factory
 
@@ -26,6 +27,7 @@ from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
 from fluvial.producers.table_text import format_table
+from fluvial.stream_apps.operators.views.changes import consolidate
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.testing import ExternalRecord, run
@@ -65,12 +67,17 @@ def as_records(given):
     return source_records([PlainRecord(n, 1, encode(one.key), encode(one.value)) for n, one in enumerate(records)])
 
 
-def read_table(table, given, record_format=None, batch_size=4):
-    """Return the rows, on which a worker and the reference must agree, and the messages of the dead letters."""
+def convert_and_decode(table, given, record_format=None):
     schema = table_schema(table)
     conversion = Converter(table_topic(table), schema, record_format or JsonFormat(), 1).convert(as_records(given))
     events = Decoder(schema, StaticSchemas({1: schema})).decode(source_records(conversion.events.values.tolist()))
     assert not events.errors
+    return conversion, events
+
+
+def read_table(table, given, record_format=None, batch_size=4):
+    """Return the rows, on which a worker and the reference must agree, and the messages of the dead letters."""
+    conversion, events = convert_and_decode(table, given, record_format)
     offsets = np.arange(len(conversion.events))
     names = [column.name for column in table.columns]
     stored = StoredTable(table, names, shared_workspace(), 0)
@@ -152,6 +159,20 @@ def test_the_newest_change_counts(records, values):
     assert ([row["x"] for row in rows], errors) == (values, [])
 
 
+def list_net_changes(records, refreshed, batch_size):
+    """Return what the next refresh of a view receives, if the last one has followed so many records."""
+    _, events = convert_and_decode(declare(), records)
+    stored = StoredTable(declare(), ["id", "x"], shared_workspace(), 0)
+    batches = np.split(np.arange(len(events)), range(refreshed, len(events), batch_size))
+    changes = [stored.apply(events_to_arrow(declare(), events, batch, stored.schema), batch) for batch in batches]
+    return consolidate(pa.concat_tables(changes[1:])).to_pylist()
+
+
+@pytest.mark.parametrize("batch_size", [1, 2])
+def test_an_outdated_deletion_and_its_tombstone_yield_no_changes(batch_size):
+    assert list_net_changes([change("c", 3), change("d", 2), TOMBSTONE], 1, batch_size) == []
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("seed", range(40))
 def test_any_history_has_the_same_rows_however_it_is_cut(seed):
@@ -162,6 +183,7 @@ def test_any_history_has_the_same_rows_however_it_is_cut(seed):
         event = change_event(rng.choice("ccuurrddt"), key | {"x": number}, rng.randrange(9), ts_ms=rng.randrange(9))
         records.append(ExternalRecord(event if rng.random() < 0.8 else None, key))
     assert read_table(declare(), records, batch_size=2) == read_table(declare(), records, batch_size=60)
+    assert list_net_changes(records[:25], 15, batch_size=1) == list_net_changes(records[:25], 15, batch_size=10)
 
 
 @pytest.mark.parametrize(
