@@ -125,7 +125,7 @@ class _Inventory:
             for record in self._read({self._partition: (self._next_offset, None)}):
                 if record.value is None:
                     self._keys.discard(record.key)
-                elif is_link(record.key) or record.key.startswith(_ENTRY):
+                elif is_link(record.key) or _is_entry(record.key):
                     self._keys.add(record.key)
                 self._next_offset = record.offset + 1
             return self._keys.copy()
@@ -260,6 +260,11 @@ def _with_directory(arrays: Mapping[str, Any], uploads: Uploads) -> Mapping[str,
 def _segments_of(components: _Components) -> list[Immutable]:
     parts = (part for component in components.values() for part in component["arrays"].values())
     return [part for part in parts if isinstance(part, Immutable)]
+
+
+def _is_entry(key: bytes) -> bool:
+    # The chunks and manifests of a topic named "segment" begin alike, but their keys have more parts.
+    return key.startswith(_ENTRY) and key.count(b"|") == 1
 
 
 def _link_key(owner: str, name: str) -> bytes:

@@ -150,6 +150,15 @@ def test_new_generation_deletes_the_segments_of_the_old_one(kafka):
     assert kafka.pieces() == []
 
 
+def test_checkpoints_of_a_topic_named_segment_are_not_taken_for_segments(kafka):
+    place = StateId("segment", 0, 0)
+    owner = Owner(kafka, place)
+    for offset, names in enumerate("abc"):
+        owner.write(offset, names)
+    assert len(kafka.pieces()) == 2
+    assert Owner(kafka, place).content() == b"c"
+
+
 def test_ledgers_and_repeated_loads_read_no_segments(kafka):
     Owner(kafka).write(7, "ab")
     owner = Owner(kafka)
