@@ -1,0 +1,50 @@
+"""A bounded run goes on until its views have published all rows."""
+
+import asyncio
+from dataclasses import replace
+from unittest import mock
+
+from faust.types import TP
+
+from fluvial import Declaration
+from fluvial.engine.flush import Flush, FlushReason
+from fluvial.settings import KafkaSettings, WorkerSettings
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.worker import Worker, WorkerServices
+from fluvial.transport.clients import DEFAULT_CLIENTS
+from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.messages import PlainRecord, columns_of
+from support.stages import Stages
+
+SQL = """
+CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL) WITH (key = 'shop', time = 'event_time');
+CREATE MATERIALIZED VIEW shops AS SELECT shop FROM sales;
+"""
+
+
+def new_worker(deployment, stage):
+    """Return a worker without a connection, to which the partition of a stage is assigned."""
+    settings = WorkerSettings()
+    partitions = dict.fromkeys([*deployment.plans, checkpoint_topic(settings.group)], 1)
+    factory = StageFactory(settings, deployment.plans, {}, partitions, DeploymentRecord(0))
+    app = mock.Mock(add_async_context=mock.AsyncMock())
+    clients = replace(DEFAULT_CLIENTS, app=mock.Mock(return_value=app), publisher=mock.Mock())
+    worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices(), clients=clients)
+    worker._states[TP(stage.plan.topic, stage.partition)] = PartitionState(stage, "")
+    return worker
+
+
+def test_a_view_is_dirty_until_the_mark_of_the_timer_is_read():
+    stages = Stages(Declaration.from_sql(SQL))
+    stage = stages.new("sales")
+    worker = new_worker(stages.deployment, stage)
+    event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
+    stage.process(columns_of("sales", 0, [PlainRecord(0, 0, b"a", event)], 1))
+
+    [mark] = stage.flush(Flush(FlushReason.TIMER, 1.0)).marks
+    assert asyncio.run(worker.mark_dirty_views())
+
+    stage.process(columns_of("sales", 0, [PlainRecord(1, 0, mark.key, None, mark.headers)], 2))
+    assert not asyncio.run(worker.mark_dirty_views())
