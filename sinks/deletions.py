@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 from cassandra import InvalidRequest
-from cassandra.metadata import protect_name
 
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.records import I64, Column
 from fluvial.errors import SinkError
 from fluvial.sinks.rows import (

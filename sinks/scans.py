@@ -10,9 +10,9 @@ from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from cassandra import ReadFailure
-from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
+from fluvial.cassandra.names import protect_name
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable
 from fluvial.settings import SinkSettings

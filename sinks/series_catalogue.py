@@ -18,10 +18,10 @@ from typing import Any
 from zlib import crc32
 
 import numpy as np
-from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS, connected, prepare_cached
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, values_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, Spans
 from fluvial.columnar.view_layout import ViewLayout

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 from cassandra import InvalidRequest, Unauthorized
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
-from cassandra.metadata import protect_name
 from cassandra.policies import HostDistance
 
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Spans
 from fluvial.columnar.view_layout import ViewLayout

@@ -3,8 +3,8 @@
 from typing import Any
 
 from cassandra import ReadFailure
-from cassandra.metadata import protect_name
 
+from fluvial.cassandra.names import protect_name
 from fluvial.query import QueryTable
 from fluvial.sinks.scans import PAGE_ROWS, Lifetime, TimeSlice, expired_range, read_around_expired
 

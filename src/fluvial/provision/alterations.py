@@ -4,10 +4,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from cassandra.metadata import protect_name, protect_value
+from cassandra.metadata import protect_value
 
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import DRIVER_ERRORS
+from fluvial.cassandra.names import protect_name
 from fluvial.errors import ProvisioningError, SchemaError
 from fluvial.log.versions import last_version
 from fluvial.provision.tables import CqlSession, TableSpec, create, create_statement, stored_table

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from cassandra.metadata import protect_name
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import (
     AclBinding,
@@ -16,6 +15,7 @@ from confluent_kafka.admin import (
 )
 
 from fluvial.cassandra import DRIVER_ERRORS
+from fluvial.cassandra.names import protect_name
 from fluvial.declare.lookups import starts_topic
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError

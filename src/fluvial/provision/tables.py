@@ -10,9 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
-from cassandra.metadata import protect_name, protect_value
+from cassandra.metadata import protect_value
 from cassandra.protocol import ConfigurationException
 
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.errors import ProvisioningError
 from fluvial.plan.planned import PlannedPipeline

@@ -17,8 +17,8 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 import pyarrow.compute as pc
-from cassandra.metadata import protect_name
 
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import arrow_type, key_value
 from fluvial.columnar.view_layout import NULL_KEY, ROW, SHARD, ViewLayout
 from fluvial.errors import FluvialError

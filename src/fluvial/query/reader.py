@@ -11,9 +11,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 from cassandra import ConsistencyLevel
-from cassandra.metadata import protect_name
 
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import arrow_array
 from fluvial.columnar.records import I64
 from fluvial.parsing.timestamps import EARLIEST, ms_from_datetime

@@ -12,9 +12,9 @@ from typing import Any, Literal
 
 import pyarrow as pa
 from cassandra import ReadFailure
-from cassandra.metadata import protect_name
 
 from fluvial.cassandra import DRIVER_ERRORS, prepare_cached
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import UTC_MS, key_value
 from fluvial.columnar.view_layout import FIRST_MS, LAST_MS, PARTITION, ROW_ID, ViewLayout
 from fluvial.query.plan import DAY_MS, NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pyarrow as pa
-from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.view_layout import EXACT, ViewLayout
 from fluvial.query.cells import decoded, execute_raw
 from fluvial.query.reader import pages_ahead

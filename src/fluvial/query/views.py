@@ -10,9 +10,9 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from cassandra.metadata import protect_name
 
 from fluvial.cassandra import prepare_cached
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.records import Mask
 from fluvial.columnar.view_layout import EXACT, FIRST_MS, LAST_MS, NULL_KEY, PARTITION, ROW_ID
 from fluvial.columnar.view_values import key_cells, read_values

@@ -6,12 +6,11 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from cassandra.metadata import protect_name
-
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import cassandra_errors, connected
+from fluvial.cassandra.names import protect_name
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.changes import ChangePlan
 from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed

@@ -10,9 +10,9 @@ from zlib import crc32
 
 import numpy as np
 import pyarrow as pa
-from cassandra.metadata import protect_name
 
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import UTC_MS, arrow_array
 from fluvial.query import Page, Query, QueryError, QueryTable, describe_tables, key_text, read_pages
 from fluvial.query.cells import RawPage, decoded, execute_raw, time_bound

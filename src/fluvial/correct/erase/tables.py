@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 from cassandra.concurrent import execute_concurrent_with_args
-from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import key_value
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Longs, Spans
 from fluvial.correct.erase.topics import Subject

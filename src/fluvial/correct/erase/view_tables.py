@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 from cassandra.concurrent import execute_concurrent_with_args
-from cassandra.metadata import protect_name
 
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.correct.erase.tables import CONCURRENCY, DAY_MS
 from fluvial.correct.erase.topics import Subject, arrow_has_id

@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 import pyarrow as pa
-from cassandra.metadata import protect_name
 
 from fluvial.cassandra import DRIVER_ERRORS
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.records import EARLIEST_MS, I64
 from fluvial.correct.replay.ranges import WindowRange
 from fluvial.correct.replay.table_scan import scan_rows

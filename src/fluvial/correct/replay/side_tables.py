@@ -8,9 +8,9 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
-from cassandra.metadata import protect_name
 
 from fluvial.cassandra import connected
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.records import Column
 from fluvial.log.replays import ReplayError
 from fluvial.plan.planned import PlannedPipeline

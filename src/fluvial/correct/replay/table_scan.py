@@ -8,10 +8,10 @@ from typing import Any
 
 import pyarrow as pa
 from cassandra import ReadFailure
-from cassandra.metadata import protect_name
 from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import arrow_array
 from fluvial.correct.replay.arrow_rows import plain_table
 from fluvial.correct.replay.ranges import WindowRange

@@ -5,9 +5,8 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from cassandra.metadata import protect_name
-
 from fluvial.cassandra import prepare_cached
+from fluvial.cassandra.names import protect_name
 from fluvial.query.tables import MARKS_TABLE
 
 

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-from cassandra.metadata import protect_name
 
 from fluvial.avro.decoder import Decoder
 from fluvial.cassandra import prepare_cached
+from fluvial.cassandra.names import protect_name
 from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns, take
 from fluvial.columnar.view_layout import EXACT
 from fluvial.declare.durations import DAY_MS, HOUR_MS
