@@ -13,9 +13,11 @@ from fluvial.declare.sql.habits import NAME_HABITS, QUERY_HABITS, match_habit
 from fluvial.declare.sql.options import find_column
 from fluvial.declare.sql.tokens import tokenize
 from fluvial.declare.views import SqlTable, View
+from fluvial.plan.views.constants import check_constants
 from fluvial.plan.views.database import open_database, quote_name, quote_text
+from fluvial.plan.views.literals import check_literals
 from fluvial.plan.views.refusals import explain_outside_state
-from fluvial.plan.views.syntax import PLANNING_BYTES
+from fluvial.plan.views.syntax import PLANNING_BYTES, Tree
 
 # Such a word is a column if there is one, and otherwise calls a function. Only the binder knows which, so these functions are
 # replaced by macros that it cannot bind.
@@ -51,11 +53,17 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
             columns = cursor.sql(f"FROM ({view.select}\n)").columns
         except duckdb.Error as error:
             # Only this function tells the position of the error.
-            details = cursor.execute(f"SELECT json_serialize_plan({quote_text(view.select)})").fetchall()[0][0]
-            _refuse(view, {"error_message": str(error)} | json.loads(details), missing_hints)
+            _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
+        check_constants(view)
+        check_literals(view, _serialize_plan(cursor, view))
     if view.key is None:
         return view
     return replace(view, key=tuple(find_column(name, columns, view.key_location) for name in view.key))
+
+
+def _serialize_plan(cursor: Any, view: View) -> Tree:
+    text = cursor.execute(f"SELECT json_serialize_plan({quote_text(view.select)})").fetchall()[0][0]
+    return dict(json.loads(text))
 
 
 def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) -> NoReturn:

@@ -14,7 +14,6 @@ from fluvial.declare.views import SqlTable, View
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.binding import bind_view
-from fluvial.plan.views.constants import check_constants
 from fluvial.plan.views.database import quote_name
 from fluvial.plan.views.pipeline_queries import find_obstacle, translate_pipeline
 from fluvial.plan.views.references import Reference, find_references
@@ -77,7 +76,6 @@ class ViewResolver:
             upstream |= {one.name: one for one in (*other.upstream, other.view)}
             missing_hints |= self._missing_hints.get(source.name, {})
         bound = bind_view(view, list(tables.values()), list(upstream.values()), missing_hints)
-        check_constants(view)
         self._resolved[view.name] = ResolvedView(bound, tuple(tables.values()), tuple(upstream.values()))
         return self._resolved[view.name]
 

@@ -1,0 +1,17 @@
+"""Literals on which no row fails are accepted. The refused ones are in declare/sql/mistakes.txt."""
+
+from fluvial import Declaration
+from fluvial.plan.graph import Catalog
+
+SQL = """
+CREATE TABLE notes (note VARCHAR PRIMARY KEY);
+CREATE MATERIALIZED VIEW checked AS
+SELECT try_cast('x' AS DATE), try('x'::DATE), DATE 'infinity', NULL::VARCHAR::DATE, regexp_escape('('),
+       regexp_matches(note, '(', 'l'), regexp_matches('(', note), regexp_replace(note, '''', '(')
+FROM notes;
+"""
+
+
+def test_guarded_casts_and_plain_patterns_are_accepted():
+    [view] = Catalog([Declaration.from_sql(SQL)]).views
+    assert len(view.columns) == 8
