@@ -36,7 +36,7 @@ def store_scalar(value: Any, sql_type: SqlType) -> Any:
         data = value.data if isinstance(value, WrittenBytes) else value
         return bytes(data) if isinstance(data, bytes | bytearray) else base64.b64decode(data, validate=True)
     if sql_type.name == "JSON":
-        return (as_text(value) if isinstance(value, str | bytes) else _write_json(value)).encode()
+        return (as_text(value) if isinstance(value, str | bytes) else write_json(value)).encode()
     text = as_text(value).strip()
     if sql_type.name == "UUID":
         return str(UUID(text))
@@ -87,12 +87,12 @@ def _store_decimal(value: Any, scale: int) -> bytes:
     return encode_integer(int(number.scaleb(scale, _EXACT).to_integral_exact(context=_EXACT)))
 
 
-def _write_json(value: Any) -> str:
-    """Unlike `json.dumps`, this keeps all digits of numbers."""
+def write_json(value: Any) -> str:
+    """Return a value as JSON. Unlike `json.dumps`, this keeps all digits of numbers."""
     if isinstance(value, Mapping):
-        return "{" + ",".join(f"{_write_json(str(name))}:{_write_json(item)}" for name, item in value.items()) + "}"
+        return "{" + ",".join(f"{write_json(str(name))}:{write_json(item)}" for name, item in value.items()) + "}"
     if isinstance(value, list | tuple):
-        return "[" + ",".join(map(_write_json, value)) + "]"
+        return "[" + ",".join(map(write_json, value)) + "]"
     if isinstance(value, WrittenNumber | Decimal):
         return as_text(value)
     return json.dumps(value, ensure_ascii=False, default=as_text)

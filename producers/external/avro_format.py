@@ -1,6 +1,7 @@
 """Avro values in Confluent's framing, with writer schemas of any structure."""
 
 import io
+from dataclasses import dataclass, field
 from typing import Any
 
 import fastavro
@@ -18,6 +19,13 @@ from fluvial.producers.external.cells import DECODE
 
 # The check of its data, and the schema for fastavro.
 _Writer = tuple[StructureCheck | InterpretedCheck, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class PrimitiveDatum(RowError):
+    """A valid datum that is no record. That is an error in a value, but usual in a key."""
+
+    value: Any = field(repr=False)
 
 
 class AvroFormat:
@@ -42,12 +50,14 @@ class AvroFormat:
             for row, result in zip(rows.tolist(), self._read_all(schema_id, data), strict=True):
                 if isinstance(result, dict):
                     documents[row] = result
-                else:
+                elif isinstance(result, tuple):
                     errors.append(RowError(row, DECODE, *result))
+                else:
+                    errors.append(PrimitiveDatum(row, DECODE, "NotARecord", "the value is not a record", result))
         return documents, errors
 
-    def _read_all(self, schema_id: int, data: Spans) -> list[dict[str, Any] | tuple[str, str]]:
-        """Return each datum, or the type and message of its error."""
+    def _read_all(self, schema_id: int, data: Spans) -> list[Any]:
+        """Return each datum, or a tuple with the type and message of its error."""
         if schema_id < 0:
             return [("NotFramed", "the value does not begin with a 0 byte and a schema id")] * len(data)
         try:
@@ -76,9 +86,8 @@ def _prepare_writer(registered: Any) -> _Writer:
         return InterpretedCheck(schema), fastavro.parse_schema(schema)
 
 
-def _read(datum: bytes, schema: Any) -> dict[str, Any] | tuple[str, str]:
+def _read(datum: bytes, schema: Any) -> Any:
     try:
-        document = fastavro.schemaless_reader(io.BytesIO(datum), schema, None, handle_unicode_errors="surrogateescape")
+        return fastavro.schemaless_reader(io.BytesIO(datum), schema, None, handle_unicode_errors="surrogateescape")
     except Exception as e:  # noqa: BLE001 — fastavro passes on any exception
         return "BadValue", f"{type(e).__name__}: {e}"
-    return document if isinstance(document, dict) else ("NotARecord", "the value is not a record")

@@ -10,6 +10,7 @@ import numpy as np
 
 from fluvial.avro.sql_types import TOMBSTONE
 from fluvial.columnar.records import I64, Mask, RecordColumns
+from fluvial.producers.external.avro_format import PrimitiveDatum
 from fluvial.producers.external.cells import RecordFormat, find_value
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.json_schemas import without_envelope
@@ -45,10 +46,13 @@ def read_keys(records: RecordColumns, rows: I64, record_format: RecordFormat) ->
         value=keys,
         header_start=np.full(len(rows), -1),
     )
+    documents, errors = record_format.decode(as_values)
+    primitives = {error.row: error.value for error in errors if isinstance(error, PrimitiveDatum)}
     # Keys are often JSON although the values are not.
-    readings = zip(record_format.decode(as_values)[0], JsonFormat().decode(as_values)[0], keys.tolist(), strict=True)
+    readings = zip(documents, JsonFormat().decode(as_values)[0], keys.tolist(), strict=True)
     return [
-        without_envelope(in_format or in_json or _read_plain_key(key or b"")) for in_format, in_json, key in readings
+        primitives.get(row, without_envelope(in_format or in_json or _read_plain_key(key or b"")))
+        for row, (in_format, in_json, key) in enumerate(readings)
     ]
 
 

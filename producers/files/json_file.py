@@ -8,6 +8,8 @@ from typing import Any
 import numpy as np
 from pydantic_core import from_json
 
+from fluvial.producers.convert.sql_scalars import write_json
+from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenNumber, parse_float
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.json_objects import split_objects
 from fluvial.producers.files.record_file import RecordBatch, truncated_batch
@@ -22,6 +24,7 @@ MAX_LINE_BYTES = 64 << 20
 SCRIPT_PREFIX = re.compile(
     rb"""\s*(?:(?:export\s+)?(?:(?:var|let|const)\s+)?[A-Za-z_$][\w$.\[\]"']*\s*[=(]|export\s+default)\s*(?=\[\s*[{\]]|\{\s*")"""
 )
+_LONG_NUMBER = re.compile(rb"[\d.]{%d}" % (EXACT_DIGITS + 1))
 _SCRIPT_END = re.compile(rb"[);\s]+")
 
 
@@ -82,7 +85,19 @@ class JsonRecords:
                 origins.append(i)
             elif raw.strip() and not (self._prefix and _SCRIPT_END.fullmatch(raw)):
                 rejected.append(RejectedLine(lines[i], reason, _text(raw)))
-        return RecordBatch(records, [lines[i] for i in origins], lambda i: _text(texts[origins[i]]), rejected, position)
+        return RecordBatch(
+            records,
+            [lines[i] for i in origins],
+            lambda i: _text(texts[origins[i]]),
+            rejected,
+            position,
+            lambda: [self._restore_digits(record, texts[i]) for record, i in zip(records, origins, strict=True)],
+        )
+
+    def _restore_digits(self, record: Record, raw: bytes) -> Any:
+        if not _LONG_NUMBER.search(raw):
+            return record
+        return json.loads(raw, parse_float=parse_float, object_hook=plain_value if self._typed else None)
 
     def _parse(self, raw: bytes) -> tuple[Record | None, str]:
         """Return a record, or None and the reason."""
@@ -112,7 +127,7 @@ _TABLE = re.compile(rb'\s*\{\s*"([^"]*"\s*:\s*\{\s*"\d[^"]*"|(columns|fields|res
 def _table_rows(text: bytes) -> list[dict[str, Any]] | None:
     """Return the rows of a table in one object, or None if the object is something else."""
     try:
-        table = json.loads(text)
+        table = json.loads(text, parse_float=parse_float)
         if isinstance(table, list):
             has_names = all(isinstance(cell, str) and not cell[:1].isdecimal() for cell in table[0])
             names = table[0] if has_names else [f"column {i + 1}" for i in range(len(table[0]))]
@@ -154,7 +169,12 @@ class _Rows:
 
     def __iter__(self) -> Iterator[bytes]:
         for first in range(0, len(self._rows), 10_000):
-            yield b"".join(json.dumps(row).encode() + b"\n" for row in self._rows[first : first + 10_000])
+            yield b"".join(_encode_row(row) + b"\n" for row in self._rows[first : first + 10_000])
+
+
+def _encode_row(row: dict[str, Any]) -> bytes:
+    may_lose_digits = any(isinstance(value, WrittenNumber | dict | list) for value in row.values())
+    return (write_json(row) if may_lose_digits else json.dumps(row)).encode(errors="backslashreplace")
 
 
 def _split_lines(data: bytes, final: bool) -> tuple[list[bytes], Sequence[int], bytes, int]:

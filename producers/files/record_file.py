@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import date, time
 from decimal import Decimal
-from functools import partial
+from functools import cache, partial
 from itertools import islice
 from typing import Any
 
@@ -47,6 +47,7 @@ class RecordBatch:
         raw: returns the original text of a record, by its position in the batch.
         rejected: the lines that are not records.
         position: the number of stored bytes that have been read.
+        parse_exactly: returns the records with all digits of their numbers, if ``records`` may lack some.
     """
 
     records: Sequence[Record]
@@ -54,6 +55,11 @@ class RecordBatch:
     raw: Callable[[int], str]
     rejected: Sequence[RejectedLine]
     position: int
+    parse_exactly: Callable[[], Sequence[Record]] | None = None
+
+    def exact_records(self) -> Sequence[Record]:
+        """Return the records with all digits. That is slower, and only the columns of SQL tables need it."""
+        return self.records if self.parse_exactly is None else self.parse_exactly()
 
 
 def truncated_batch(line: int, reason: str, position: int) -> RecordBatch:
@@ -185,7 +191,12 @@ class RecordFile:
                 measures += _leaf_measures([leaves_of(value_at(r, steps)) for r in records], m)
             else:
                 measures.append(MeasureColumn(m.metric, _cells(records, steps)))
-        originals = {c: partial(_values, records, self._resolved.get(c, (c,))) for c in columns}
+        exact_records = cache(batch.exact_records)
+
+        def read_original(column: str) -> list[Any]:
+            return _values(exact_records(), self._resolved.get(column, (column,)))
+
+        originals = {c: partial(read_original, c) for c in columns}
         lines = np.array(batch.lines, np.int64)
         return Chunk(
             cells,
@@ -218,6 +229,7 @@ def _explode_batch(batch: RecordBatch, paths: Sequence[str]) -> RecordBatch:
         lines=[batch.lines[i] for i in origins],
         raw=lambda row: json.dumps(rows[row], ensure_ascii=False),
         rejected=rejected,
+        parse_exactly=lambda: _explode_batch(replace(batch, records=batch.exact_records()), paths).records,
     )
 
 

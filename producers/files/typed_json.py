@@ -7,6 +7,8 @@ encoding ``{"int": 22}``.
 import re
 from typing import Any
 
+from fluvial.producers.convert.written_values import parse_float
+
 _NUMBERS = frozenset(
     {"$numberInt", "$numberLong", "$numberDouble", "$numberDecimal", "N", "integerValue", "doubleValue"}
     | {"int", "long", "float", "double"}
@@ -45,7 +47,7 @@ def plain_value(wrapper: dict[str, Any]) -> Any:
         return value.get("values", [])
     if name in _NUMBERS and isinstance(value, str):
         try:
-            return int(value) if value.lstrip("-").isdecimal() else float(value)
+            return int(value) if value.lstrip("-").isdecimal() else parse_float(value)
         except ValueError:
             return value
     return value

@@ -1,9 +1,11 @@
 """Commands that publish events: ``fluvial simulate``, ``push`` and ``feed``."""
 
 import json
+import math
 import sys
 import time
 from collections.abc import Callable
+from decimal import Decimal
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -251,12 +253,22 @@ def _read_lines(stream: int) -> "Iterator[tuple[list[bytes], bool]]":
 
 def _parse_event(line: bytes) -> dict[str, object]:
     try:
-        event = json.loads(line, parse_constant=_reject_constant)
+        event = json.loads(line, parse_float=_parse_number, parse_constant=_reject_constant)
     except RecursionError:
         raise ValueError("nested too deeply") from None
     if not isinstance(event, dict):
         raise ValueError("not an object")
     return event
+
+
+def _parse_number(text: str) -> float | Decimal:
+    """Keep the digits that a double would lose, because the column may be a decimal."""
+    number = float(text)
+    if repr(number) == text or not 0 < abs(number) < math.inf or Decimal(text) == Decimal(repr(number)):
+        return number
+    from fluvial.client.outbox import LongNumber
+
+    return LongNumber(text)
 
 
 def _reject_constant(name: str) -> None:

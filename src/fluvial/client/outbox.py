@@ -255,9 +255,17 @@ class Outbox:
         )
 
 
+class LongNumber(Decimal):
+    """A number of JSON that a double would round. Unlike other decimals, it is sent without quotes."""
+
+
+class _LongNumberError(Exception):
+    """A value has a `LongNumber`, which `json.dumps` cannot write."""
+
+
 def _json(event: Mapping[str, Any]) -> str:
     try:
-        text = json.dumps(event, ensure_ascii=False, allow_nan=False, default=_as_text)
+        text = _encode(event)
         text.encode()
     except RecursionError:
         raise ValueError("nested too deeply") from None
@@ -266,8 +274,19 @@ def _json(event: Mapping[str, Any]) -> str:
     return text
 
 
+def _encode(value: Any) -> str:
+    try:
+        return json.dumps(value, ensure_ascii=False, allow_nan=False, default=_as_text)
+    except _LongNumberError:
+        if isinstance(value, dict):
+            return "{" + ", ".join(f"{_encode(name)}: {_encode(item)}" for name, item in value.items()) + "}"
+        return "[" + ", ".join(map(_encode, value)) + "]" if isinstance(value, list) else str(value)
+
+
 def _as_text(value: object) -> str:
     """Return a value that JSON lacks in the form that the gateway takes."""
+    if isinstance(value, LongNumber):
+        raise _LongNumberError
     if isinstance(value, (date, time)):
         return value.isoformat()
     if isinstance(value, (Decimal, UUID)):

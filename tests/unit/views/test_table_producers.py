@@ -19,6 +19,7 @@ from fluvial.avro.schema import StaticSchemas
 from fluvial.avro.sql_types import TOMBSTONE
 from fluvial.cli import build_app
 from fluvial.cli.infer import sql_text
+from fluvial.cli.publish import _parse_event
 from fluvial.client.outbox import _json
 from fluvial.declare.views import SqlColumn
 from fluvial.library.events import InvalidEventsError, encode_events, encode_table_rows
@@ -67,9 +68,9 @@ def read_back(table, batch):
     return rows_of(table, decode(table, batch.values.tolist()))
 
 
-def import_file(table, path):
+def import_file(table, path, explode=()):
     schema = table_schema(table)
-    [source] = open_sources(input_files([path], None), ReadOptions())
+    [source] = open_sources(input_files([path], None), ReadOptions(explode=explode))
     into = EventTopic("t", schema, "moment", table_topic(table).event_time, frozenset(), declared=True)
     plan = import_plan(into, ImportRequest(), [source])
     return EventEncoder(plan, Encoder(schema, 1)).encode(next(source.chunks(plan.source_columns, ())))
@@ -146,6 +147,45 @@ def test_json_keeps_all_digits_and_nan():
     [row] = read_back(table, validator.from_objects([{"k": 1, "v": "NaN", "w": ["-Infinity"]}], NOW_MS))
     assert math.isnan(row["v"])
     assert row["w"] == [-math.inf]
+
+
+@pytest.mark.parametrize(
+    ("text", "explode"),
+    [
+        ('{"moment": %s, "v": %s}', ()),
+        ('[{"moment": %s, "v": [%s]}]', ("v",)),
+        ('{"moment": %s, "v": {"$numberDecimal": "%s"}}', ()),
+        ('{"columns": ["moment", "v"], "data": [[%s, %s]]}', ()),
+    ],
+)
+def test_json_files_keep_all_digits(text, explode, tmp_path):
+    table = table_of(EVENT_TIME, SqlColumn("v", "DECIMAL(38,20)"), time="moment")
+    (tmp_path / "a.json").write_text(text % ('"2026-03-01T10:00:00Z"', "1.00000000000000001"))
+    [row] = read_back(table, import_file(table, tmp_path / "a.json", explode))
+    assert row["v"] == Decimal("1.00000000000000001")
+
+
+def test_push_keeps_all_digits():
+    line = '{"v": 1.00000000000000001, "w": [0.5, {"x": -12345678901234567.89}], "y": "z"}'
+    assert _json(_parse_event(line.encode())) == line
+
+
+@pytest.mark.parametrize(
+    ("sql_type", "avro_type", "datum", "key"),
+    [
+        ("BIGINT", "long", b"\0", b"0"),
+        ("INTEGER", ["null", "int"], b"\2\3", b"-2"),
+        ("VARCHAR", "string", b"\4ab", b"ab"),
+    ],
+)
+def test_external_tombstones_may_have_primitive_avro_keys(sql_type, avro_type, datum, key):
+    table = table_of(SqlColumn("k", sql_type), primary_key=("k",))
+    converter = converter_of(table, External("s", "avro"), AvroFormat(StaticSchemas({1: avro_type})))
+    framed = b"\0\0\0\0\1" + datum
+    conversion = converter.convert(records_of([None, None], [framed[:-1], framed]))
+    assert conversion.events.keys.tolist() == [key]
+    assert decode(table, conversion.events.values.tolist()).longs(TOMBSTONE).values.tolist() == [1]
+    assert [error.row for error in conversion.errors] == [0]
 
 
 def test_external_tombstones_delete_in_the_order_of_the_log():
