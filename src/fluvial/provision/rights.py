@@ -126,6 +126,9 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         _topics(sources, "Describe"),
         _groups([worker, sink, settings.alerts.group, *readers.values(), checkpoint_readers, *copiers], "Describe"),
     )
+    # An erasure marks the tables of views, and follows workers and sinks until they have published the consequences.
+    view_tables = [topic for view in catalog.views for topic in view.table_topics.values()]
+    view_erasure = (_topics(view_tables, "Write"), *observed) if catalog.views else ()
     tables = [*result_tables, CATALOGUE, *(["alerts"] if alerts else [])]
     tables += ["sensor_readings"] if raw else []
     return (
@@ -218,6 +221,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 _topics([*names, kafka.topic(DELETIONS)], "Read", "DescribeConfigs"),
                 _topics([erased, *lookups], "Read", "Write"),
+                *view_erasure,
                 _topics(sources, "Describe"),
                 _topics([deployment], "Read"),
                 _groups([readers["topics"]], "Describe"),

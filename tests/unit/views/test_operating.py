@@ -34,6 +34,9 @@ def test_services_may_write_all_that_a_view_needs() -> None:
     assert inputs | {"fluvial.items", "fluvial.items.shuffle.dead-letter"} <= topics("worker", "Write")
     assert "fluvial.items" in topics("sink", "Read")
     assert "items" in {grant.table for grant in rights["sink"].grants if grant.permission == "MODIFY"}
+    assert "sales" in topics("erase", "Write")
+    assert "fluvial-worker.checkpoints" in topics("erase", "Read")
+    assert {"fluvial-worker", "fluvial-sink"} <= topics("erase", "Describe")
     assert topics("ticker", "Write") == live_topics(settings, catalog) == set()
 
 
