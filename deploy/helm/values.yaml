@@ -4,7 +4,8 @@ imagePullSecret: ""
 
 # Your declarations, their schemas and the modules that they import, as texts by file name:
 #   --set-file 'declarations.energy\.py=energy.py'
-# They are mounted in /declarations. Python files that assign DECLARATION are loaded, unless settings.worker.declarations is set.
+# They are mounted in /declarations. SQL files, and Python files that assign DECLARATION, are loaded unless
+# settings.worker.declarations is set.
 declarations: {}
 
 # The settings of fluvial.toml, for all services. Passwords belong into a Secret.
@@ -94,12 +95,6 @@ services:
     replicas: 2
     graceSeconds: 30
     resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 2Gi}}
-  # Needs a declared topic with source=External(…). One copier is active for each topic; others stand by.
-  copier:
-    args: [copier]
-    replicas: 0
-    graceSeconds: 30
-    resources: {requests: {cpu: 500m, memory: 512Mi}, limits: {memory: 1Gi}}
   # Needs settings.alerts.webhook_url, or FLUVIAL_ALERTS__WEBHOOK_URL in a Secret.
   notifier:
     args: [alerts, notify]

@@ -11,7 +11,7 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- $values := (index . 0).Values }}
 {{- $modules := list }}
 {{- range $file, $text := $values.declarations }}
-{{- if and (hasSuffix ".py" $file) (regexMatch "(?m)^DECLARATION\\b" $text) }}
+{{- if or (hasSuffix ".sql" $file) (and (hasSuffix ".py" $file) (regexMatch "(?m)^DECLARATION\\b" $text)) }}
 {{- $modules = append $modules (printf "/declarations/%s" $file) }}
 {{- end }}
 {{- end }}

@@ -171,6 +171,11 @@ def test_declarations_reach_all_pods_and_a_change_replaces_them(tmp_path: Path) 
     assert "escape the dots" in render(tmp_path, {"declarations": {"a": {"py": ""}}}, code=1)
 
 
+def test_chart_loads_sql_files(tmp_path: Path) -> None:
+    pod = pod_of(render(tmp_path, {"declarations": {"views.sql": "CREATE TABLE t (k INT PRIMARY KEY);"}}), "worker")
+    assert settings_in(variables(pod)).worker.declarations == "/declarations/views.sql"
+
+
 def test_chart_rejects_more_consumers_than_partitions(tmp_path: Path) -> None:
     error = render(tmp_path, {"services": {"sink": {"replicas": 13}}}, code=1)
     assert "services.sink.replicas: 13 pods cannot share 12 partitions (settings.kafka.partitions)" in error
