@@ -196,7 +196,7 @@ def _column_type(kind: pa.DataType) -> ColumnType:
         "timestamp": pa.types.is_timestamp(kind),
         "date": pa.types.is_date(kind),
         "integer": pa.types.is_integer(kind),
-        "number": pa.types.is_floating(kind),
+        "number": pa.types.is_floating(kind) or pa.types.is_decimal(kind),
         "boolean": pa.types.is_boolean(kind),
         "list": pa.types.is_list(kind),
     }

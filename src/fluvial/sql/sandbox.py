@@ -24,7 +24,7 @@ import pyarrow.ipc
 
 from fluvial.sql.errors import LimitError, StatementError
 
-# plain: types that CSV and JSON lack become DOUBLE or VARCHAR.
+# plain: types that CSV and JSON lack become DOUBLE or VARCHAR. Decimals stay if a double could round them.
 Types = Literal["exact", "plain"]
 ReadTable = Callable[[str], Iterator[pa.RecordBatch]]
 

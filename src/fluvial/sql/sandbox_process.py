@@ -151,7 +151,8 @@ def output_type(kind: str, types: str) -> str:
     if types == "exact" or kind in _PLAIN:
         return kind
     if kind.startswith("DECIMAL") and not kind.endswith("]"):
-        return "DOUBLE"
+        precision = int(kind.removeprefix("DECIMAL(").partition(",")[0])
+        return "DOUBLE" if precision <= sys.float_info.dig else kind
     return "TIMESTAMP" if kind in ("TIMESTAMP_S", "TIMESTAMP_MS", "TIMESTAMP_NS") else "VARCHAR"
 
 

@@ -72,6 +72,14 @@ async def test_other_formats_have_all_rows(post):
     assert (exact["n"].type, exact["n_1"].to_pylist()) == (pa.int64(), [Decimal("1.5")])
 
 
+async def test_long_numbers_are_exact_or_refused(post):
+    digits = "12345678901234567890.01"
+    for form in ("json", "ndjson", "csv", "spreadsheet"):
+        assert digits in (await post(f"SELECT {digits} AS total", format=form)).text
+    assert (await post(f"SELECT {digits} AS total")).json()["columns"] == [{"name": "total", "type": "number"}]
+    assert "out of range" in (await post(f"SELECT {2**63}::HUGEINT")).text
+
+
 async def test_a_prefix_applies(post):
     assert (await post("SELECT DISTINCT sensor_id FROM sensor_hour ORDER BY 1", "a")).json()["rows"] == [
         ["a/1"],
