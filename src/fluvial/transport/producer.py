@@ -71,6 +71,8 @@ class ProducerThread:
         SettingsError: a setting is missing, contradicts another, or names a file that cannot be read.
     """
 
+    _client: Producer
+
     def __init__(self, options: ProducerOptions) -> None:
         self._options = options
         self._config: dict[str, Any] = librdkafka_producer_config(options.kafka) | {
