@@ -165,8 +165,9 @@ def test_rules_are_found_despite_many_alerts_of_another_rule(
     assert {"busy", *(f"old-{i}" for i in range(20))} <= set(reader.alert_rules(CATALOG))
 
 
-async def test_live_rows_of_a_result_topic(kafka: KafkaSettings) -> None:
+async def test_live_rows_of_a_result_topic(kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     with fresh_topic(kafka, 2) as topic:
+        monkeypatch.setitem(CATALOG._schemas, topic, CATALOG.schema_of("fluvial.sensor_minute"))
 
         class FixedTopic(ResultTopics):
             def topic_of(self, table: str) -> str:
