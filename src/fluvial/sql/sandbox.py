@@ -5,9 +5,7 @@ limited and killed. It also has no credentials, and its crash does not end a ser
 """
 
 import itertools
-import json
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -22,6 +20,7 @@ from typing import Any, Literal
 import pyarrow as pa
 import pyarrow.ipc
 
+from fluvial.parsing.duckdb_json import parse_duckdb_json
 from fluvial.sql.errors import LimitError, StatementError
 
 # plain: types that CSV and JSON lack become DOUBLE or VARCHAR. Decimals stay if a double could round them.
@@ -32,7 +31,6 @@ MAX_THREADS = 4
 POLL_SECONDS = 0.05
 MAX_MESSAGE_LENGTH = 1_000
 _PROGRAM = Path(__file__).with_name("sandbox_process.py")
-_TEXT_OR_NOT_FINITE = re.compile(r'("(?:[^"\\]|\\.)*")|-?(?:nan|inf(?:inity)?)', re.I)
 _INHERITED = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME", "PYTHONDONTWRITEBYTECODE")
 _OUT_OF_MEMORY = ("OutOfMemory", "MemoryError", "Out of Memory", "bad_alloc", "bad allocation")
 
@@ -150,10 +148,7 @@ class Sandbox:
         self._send(request)
         _, text = self._receive(deadline)
         self._is_answering = False
-        try:
-            return json.loads(text)
-        except json.JSONDecodeError:  # DuckDB writes constants that JSON lacks as nan and inf
-            return json.loads(_TEXT_OR_NOT_FINITE.sub(lambda match: match[1] or "NaN", text))
+        return parse_duckdb_json(text)
 
     def _send(self, message: Any) -> None:
         self._is_answering = True

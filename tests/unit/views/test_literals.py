@@ -15,3 +15,8 @@ FROM notes;
 def test_guarded_casts_and_plain_patterns_are_accepted():
     [view] = Catalog([Declaration.from_sql(SQL)]).views
     assert len(view.columns) == 8
+
+
+def test_constants_that_json_lacks_are_accepted():
+    sql = SQL + "CREATE MATERIALIZED VIEW odd AS SELECT ['nan'::DOUBLE, '-inf'::DOUBLE][len(note)], 1e999 FROM notes;"
+    assert len(Catalog([Declaration.from_sql(sql)]).views[1].columns) == 2

@@ -1,6 +1,5 @@
 """Checks the names and types in a view with DuckDB's binder, and explains its errors."""
 
-import json
 import re
 from collections.abc import Sequence
 from dataclasses import replace
@@ -13,6 +12,7 @@ from fluvial.declare.sql.habits import NAME_HABITS, QUERY_HABITS, match_habit
 from fluvial.declare.sql.options import find_column
 from fluvial.declare.sql.tokens import tokenize
 from fluvial.declare.views import SqlTable, View
+from fluvial.parsing.duckdb_json import parse_duckdb_json
 from fluvial.plan.views.constants import check_constants
 from fluvial.plan.views.database import open_database, quote_name, quote_text
 from fluvial.plan.views.literals import check_literals
@@ -63,7 +63,7 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
 
 def _serialize_plan(cursor: Any, view: View) -> Tree:
     text = cursor.execute(f"SELECT json_serialize_plan({quote_text(view.select)})").fetchall()[0][0]
-    return dict(json.loads(text))
+    return dict(parse_duckdb_json(text))
 
 
 def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) -> NoReturn:
