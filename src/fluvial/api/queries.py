@@ -100,8 +100,10 @@ def plan_query(
     after = None if place is None else _position(place)
     names = [name for name, _ in table.key]
     keyed = names if len(request.keys) > 1 or not request.columns else []
-    wanted = request.columns or tuple(name for name, _ in table.columns if name != table.bucket_column)
-    columns = tuple(dict.fromkeys(filter(None, (*keyed, table.time, *wanted)) if request.columns else wanted))
+    requested_columns = request.columns or tuple(name for name, _ in table.columns if name != table.bucket_column)
+    columns = tuple(
+        dict.fromkeys(filter(None, (*keyed, table.time, *requested_columns)) if request.columns else requested_columns)
+    )
     known = {name for name, _ in table.columns}
     read = (*columns, *(c for c in _SETTLED if c in known))
     span = request.span

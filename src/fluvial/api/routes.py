@@ -245,14 +245,16 @@ async def live(
     queries.check_keys(parameters.table, tables[parameters.table], parts)
     for key in parts:
         access.check_series(key)
-    wanted = [key_text(k) for k in parts]
+    key_texts = [key_text(k) for k in parts]
     if parts and any(view.name == parameters.table for view in api.declaration.views):
         table = queries.find_table(await api.in_thread(queries.tables, api.reader), parameters.table, access)
-        wanted = [key_text(key) for key in await api.in_thread(queries.stored_keys, table, parts)]
+        key_texts = [key_text(key) for key in await api.in_thread(queries.stored_keys, table, parts)]
     named = request.headers.get("last-event-id")
     stack = AsyncExitStack()
     after = parse_last_event_id(named) if named else None
-    events = await stack.enter_async_context(api.live.subscribe(parameters.table, wanted, after, prefix=access.begin))
+    events = await stack.enter_async_context(
+        api.live.subscribe(parameters.table, key_texts, after, prefix=access.begin)
+    )
     return _Live(api, parameters.table, events, KeyCheck(access), stack)
 
 

@@ -120,10 +120,10 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     admin = KafkaAdmin.connect(settings.kafka, TIMEOUT_SECONDS)
     known = admin.metadata()
     yield Advice("ok", "kafka", f"{count_of(len(known.brokers), 'broker')} at {settings.kafka.brokers}")
-    wanted = max(settings.kafka.replication_factor, settings.kafka.min_insync_replicas)
-    if wanted > len(known.brokers):
+    replicas = max(settings.kafka.replication_factor, settings.kafka.min_insync_replicas)
+    if replicas > len(known.brokers):
         yield Advice(
-            "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {wanted} replicas configured",
+            "error", "kafka", f"{count_of(len(known.brokers), 'broker')} up, {replicas} replicas configured",
             "topics cannot be created, or writes fail", "start the missing brokers (see `fluvial status`)",
         )  # fmt: skip
     specs = topic_specs(catalog, settings.kafka, settings.worker.group)
