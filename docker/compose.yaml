@@ -78,7 +78,7 @@ x-fluvial: &fluvial
   environment:
     PYTHONPATH: /declarations
     FLUVIAL_WORKER__DECLARATIONS: ${DECLARATIONS:-}
-    FLUVIAL_WORKER__SHIPPED: ${SHIPPED:-true}
+    FLUVIAL_WORKER__SHIPPED: ${SHIPPED:-auto}
     FLUVIAL_WORKER__VIEW_CACHE_DIR: views # on a disk: /tmp would count as memory
     FLUVIAL_KAFKA__BROKERS: ${KAFKA_BROKERS:-kafka-1:19092}
     FLUVIAL_KAFKA__REPLICATION_FACTOR: ${REPLICAS:-1}

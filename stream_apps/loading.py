@@ -7,7 +7,7 @@ import logging
 import sys
 import traceback
 from collections.abc import Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 
@@ -18,46 +18,61 @@ from fluvial.errors import FluvialError, PipelineError, SettingsError
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.record_keys import IsDeployed
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.stream_apps.shipped_need import ListSubjects, needs_shipped
 
 log = logging.getLogger(__name__)
 
-_HINT = "worker.declarations lists SQL files, and Python files or importable modules with a DECLARATION"
+_HINT = "`fluvial up FILE` or worker.declarations lists SQL files, and Python files or importable modules with a DECLARATION"
 
 
 def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catalog:
     """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
     Each of these is a SQL file, or defines a `Declaration` named ``DECLARATION``. The registry is only contacted in the
-    case that `fluvial.plan.record_keys` describes.
+    cases that `fluvial.plan.record_keys` and `needs_shipped` describe.
 
     Raises:
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.
         PipelineError, SchemaError: a declaration is invalid.
     """
+    catalog = _build_catalog(settings, given, cache(partial(_list_subjects, settings)))
+    for notice in catalog.notices:
+        log.warning("%s", notice)
+    return catalog
+
+
+def load_undeployed_catalog(settings: Settings) -> Catalog:
+    """Like `load_catalog` for servers that have nothing yet, so without contacting any."""
+    return _build_catalog(settings, (), frozenset)
+
+
+def _build_catalog(settings: Settings, given: Sequence[Declaration], list_subjects: ListSubjects) -> Catalog:
     if settings.sink.raw_readings and not settings.worker.shipped:
         raise SettingsError(
             "sink.raw_readings writes a shipped table, but worker.shipped is false", hint="change one of them"
         )
     names = [name.strip() for name in settings.worker.declarations.split(",") if name.strip()]
-    declarations = [*([DECLARATION] if settings.worker.shipped else []), *given]
+    declarations = list(given)
     for name in names:
         loaded = _load_declaration(name)
         if not _is_given(loaded, name, given):
             declarations.append(loaded)
+    has_shipped = bool(settings.worker.shipped)
+    if settings.worker.shipped == "auto" and names and not given and all(map(_is_sql_file, names)):
+        has_shipped = needs_shipped(settings, declarations, list_subjects)
     catalog = Catalog(
-        declarations,
+        [DECLARATION, *declarations] if has_shipped else declarations,
         settings.kafka,
         settings.sink.retention_days,
-        _ask_registry(settings),
+        partial(_is_deployed, settings, list_subjects),
         late="declared" if settings.worker.repair else "drop",
     )
     if not catalog.pipelines and not catalog.views and not catalog.event_topics:
+        if names:
+            raise SettingsError(f"nothing is declared in {', '.join(names)}", hint="add a table and a view")
         raise SettingsError("worker.shipped is false, and no other pipeline is declared", hint=_HINT)
-    for notice in catalog.notices:
-        log.warning("%s", notice)
     return catalog
 
 
@@ -107,34 +122,34 @@ def _has_user_code(pipeline: PlannedPipeline) -> bool:
     return has_functions or not all(part.is_built_in for part in pipeline.named_aggregates.parts())
 
 
-def _ask_registry(settings: Settings) -> IsDeployed:
-    """Return a function that tells from the registry's subjects how a pipeline was deployed.
+def _list_subjects(settings: Settings) -> frozenset[str] | None:
+    from fluvial.avro.registry import Registry  # slow to import
+
+    try:
+        with Registry(settings.registry) as registry:
+            return frozenset(registry.subjects())
+    except FluvialError:
+        return None
+
+
+def _is_deployed(settings: Settings, list_subjects: ListSubjects, pipeline: Pipeline) -> bool | None:
+    """Tell from the registry's subjects whether a pipeline was deployed without a repartition.
 
     `fluvial init` registers the schema of a repartition before that of the rows, so the answer never changes.
     """
+    rows = settings.kafka.topic(pipeline.result_topic)
+    subjects = list_subjects()
+    if subjects is None:
+        return None
+    return f"{rows}-value" in subjects and f"{rows}{REPARTITION_SUFFIX}-value" not in subjects
 
-    @cache
-    def subjects() -> frozenset[str] | None:
-        from fluvial.avro.registry import Registry  # slow to import, and rarely needed
 
-        try:
-            with Registry(settings.registry) as registry:
-                return frozenset(registry.subjects())
-        except FluvialError:
-            return None
-
-    def is_deployed(pipeline: Pipeline) -> bool | None:
-        rows = settings.kafka.topic(pipeline.result_topic)
-        registered = subjects()
-        if registered is None:
-            return None
-        return f"{rows}-value" in registered and f"{rows}{REPARTITION_SUFFIX}-value" not in registered
-
-    return is_deployed
+def _is_sql_file(name: str) -> bool:
+    return name.lower().endswith(".sql") and (Path(name).exists() or not _is_module(name))
 
 
 def _load_declaration(name: str) -> Declaration:
-    if name.lower().endswith(".sql") and (Path(name).exists() or not _is_module(name)):
+    if _is_sql_file(name):
         return Declaration.from_sql(_read_sql_file(name), name)
     try:
         module = _import_file(name) if name.endswith(".py") or "/" in name else importlib.import_module(name)

@@ -85,6 +85,8 @@ def _type(annotation: Any) -> str:
     arguments = [a for a in getattr(annotation, "__args__", ()) if a is not type(None)]
     if arguments and all(isinstance(a, str) for a in arguments):
         return ", ".join(f"`{a}`" for a in arguments)
+    if bool in arguments:
+        return ", or ".join(map(_type, arguments))
     return _type(arguments[0]) if arguments else TYPES[annotation]
 
 

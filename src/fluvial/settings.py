@@ -29,6 +29,8 @@ from fluvial.paths import local_path
 
 ENV_PREFIX = "FLUVIAL_"
 CLUSTER_FILE = "cluster.json"
+# Next to it: the value of worker.declarations from `fluvial up FILE`. Unlike the addresses, it outlives `fluvial down`.
+DECLARATIONS_FILE = "declarations.txt"
 # Variables of tools in this repository, not settings of a service.
 NOT_SETTINGS = {
     "FLUVIAL_CACHE_DIR",
@@ -297,7 +299,11 @@ class WorkerSettings(_Section):
         "", description="names of the pipelines to run, comma separated; empty: all declared pipelines"
     )
     declarations: str = Field("", description="SQL files, Python files or modules with declarations, comma separated")
-    shipped: bool = Field(True, description="declare the shipped pipelines; false: only those of worker.declarations")
+    shipped: bool | Literal["auto"] = Field(
+        "auto",
+        description="declare the shipped pipelines. auto: yes, but beside SQL files alone only if a view or a setting "
+        "names one of them, or the deployment has them",
+    )
     generation: int = Field(
         0,
         ge=0,
@@ -638,6 +644,10 @@ def load_settings(
     sources: list[tuple[str, dict[str, Any]]] = []
     if cluster_file.exists():
         sources.append((str(cluster_file), _cluster_settings(cluster_file)))
+    declarations_file = cluster_file.with_name(DECLARATIONS_FILE)
+    if declarations_file.exists():
+        declarations = declarations_file.read_text(encoding="utf-8").strip()
+        sources.append((str(declarations_file), {"worker": {"declarations": declarations}}))
     if config_file.exists():
         try:
             sources.append((str(config_file), tomllib.loads(config_file.read_text())))
@@ -687,7 +697,8 @@ def _validate(sources: Iterable[tuple[str, Mapping[str, Any]]]) -> Settings:
             settings = Settings.model_validate(merged)
         except ValidationError as e:
             problem = e.errors()[0]
-            where = ".".join(str(x) for x in problem["loc"])
+            # A third part would name the alternative of a union.
+            where = ".".join(str(x) for x in problem["loc"][:2])
             if problem["type"] == "extra_forbidden":
                 raise SettingsError(
                     f"unknown setting {where!r} in {name}", hint="`fluvial config` lists all settings"

@@ -3,14 +3,16 @@
 import re
 import shlex
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import UTC
 
 import pyarrow as pa
 
 from fluvial.avro.sql_types import TIMESTAMPTZ, parse_sql_type
 from fluvial.declare.views import SqlColumn, SqlTable
+from fluvial.errors import FluvialError
 from fluvial.producers.convert.sql_columns import convert_field
+from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import MIXED, is_list, is_measure
 from fluvial.producers.event_topics import sql_field
 from fluvial.producers.external.inference import ID_WORDS, TIME_WORDS, new_field_name, split_words
@@ -21,16 +23,38 @@ from fluvial.producers.files.suggest.commands import MAX_FILES
 from fluvial.producers.files.suggest.sample import read_sample
 from fluvial.producers.table_text import format_table
 
+ASSUMED_ZONE = "--timezone UTC"
 _MONEY_WORDS = frozenset({"amount", "price", "total", "cost", "fee", "balance"})
+
+
+@dataclass(frozen=True, slots=True)
+class FileTable:
+    """A table for some files, and the options that their import needs, quoted for a shell."""
+
+    table: SqlTable
+    options: tuple[str, ...]
 
 
 def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> str:
     """Return the paragraphs of a hint with a table for these files; none if they have neither a time nor a unique column."""
+    inferred = infer_table(name, sources, request)
+    if inferred is None:
+        return ""
+    options = f" with {' '.join(inferred.options)}" if inferred.options else ""
+    return (
+        f"\n\nOr add this table to a .sql file:\n\n{format_table(inferred.table)}\n"
+        f"Check its types and keys, run `fluvial up FILE` or `fluvial apply`, and import again{options}"
+    )
+
+
+def infer_table(name: str, sources: Sequence[SourceFile], request: ImportRequest) -> FileTable | None:
+    """Return a table for these files; None if they have neither a time nor a unique column."""
     sample = read_sample(sources[:MAX_FILES], request.nulls)
+    in_utc = replace(request.times, zone=UTC)
     columns: dict[str, SqlColumn] = {}
     for path in sample.cells:
         texts = sample.values(path)
-        types = (sql_type for sql_type in _candidates(path, texts) if _fits(texts, sql_type, request))
+        types = (sql_type for sql_type in _candidates(path, texts) if _fits(texts, sql_type, in_utc))
         default = "DOUBLE" if is_measure(texts, request.nulls, request.decimal) else "VARCHAR"
         sql_type = next(types, default) if texts else _type_without_texts(sources[0], path)
         columns[path] = SqlColumn(new_field_name(path, [column.name for column in columns.values()]), sql_type)
@@ -50,13 +74,21 @@ def suggest_table(name: str, sources: Sequence[SourceFile], request: ImportReque
             columns[labels[0]] = replace(columns[labels[0]], is_nullable=False)
             table = replace(table, key=columns[labels[0]].name)
     else:
-        return ""
-    maps = [f"--map {shlex.quote(f'{column.name}={path}')}" for path, column in columns.items() if column.name != path]
-    return (
-        f"\n\nOr add this table to a .sql file of worker.declarations:\n\n"
-        f"{format_table(replace(table, columns=tuple(columns.values())))}\n"
-        f"Check its types and keys, run `fluvial init`, and import again{' with ' if maps else ''}{' '.join(maps)}"
-    )
+        return None
+    options = [
+        f"--map {shlex.quote(f'{column.name}={path}')}" for path, column in columns.items() if column.name != path
+    ]
+    instants = [path for path, column in columns.items() if column.type == TIMESTAMPTZ]
+    if request.times.zone is None and any(_lacks_zone(sample.values(path), request.times) for path in instants):
+        options.append(ASSUMED_ZONE)
+    return FileTable(replace(table, columns=tuple(columns.values())), tuple(options))
+
+
+def _lacks_zone(texts: Sequence[str], rules: TimeRules) -> bool:
+    try:
+        return not _fits(texts, TIMESTAMPTZ, rules)
+    except FluvialError:
+        return True
 
 
 def _candidates(path: str, texts: Sequence[str]) -> Iterator[str]:
@@ -77,9 +109,8 @@ def _candidates(path: str, texts: Sequence[str]) -> Iterator[str]:
         yield "BIGINT"
 
 
-def _fits(texts: Sequence[str], sql_type: str, request: ImportRequest) -> bool:
+def _fits(texts: Sequence[str], sql_type: str, rules: TimeRules) -> bool:
     invalid = InvalidRows(len(texts))
-    rules = replace(request.times, zone=UTC)
     convert_field(list(texts), sql_field("", parse_sql_type(sql_type)), rules, (), invalid, "")
     return bool(invalid.good.all())
 

@@ -19,6 +19,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from fluvial import __version__
 from fluvial.cli.console import print_error
+from fluvial.cli.options import is_file_name
 from fluvial.diagnostics.logs import is_server_unavailable
 from fluvial.errors import FluvialError
 
@@ -57,15 +58,14 @@ COMMAND_FILES = (
 )
 
 SECTIONS: Mapping[str, tuple[str, ...]] = {
-    "Run": ("run", "worker", "sink", "ticker", "copier"),
-    "Ingest": ("gateway", "push", "feed", "import", "lookups", "infer", "simulate"),
-    "Query": ("query", "sql", "plot", "series", "tables", "api"),
-    "Operate": (
-        "init", "plan", "apply", "explain", "compile", "status", "doctor", "config", "keys", "alerts", "dead-letters",
-        "ledger", "audit", "replay", "compare", "promote", "archive", "erase",
-    ),
-    "Local cluster": ("demo", "up", "down"),
-}  # fmt: skip
+    "Start here": ("demo", "infer", "up", "import", "sql", "run", "api", "down"),
+    "Send events": ("gateway", "push", "feed", "simulate", "lookups"),
+    "Read results": ("query", "plot", "tables", "series", "alerts"),
+    "Deploy and change": ("explain", "init", "plan", "apply", "config", "keys", "compile"),
+    "Run services separately": ("worker", "sink", "ticker", "copier", "archive"),
+    "Check": ("status", "doctor", "ledger", "audit"),
+    "Correct": ("dead-letters", "replay", "compare", "promote", "erase"),
+}
 
 NOTHING: "Servers" = ()
 KAFKA: "Servers" = ("kafka",)
@@ -98,8 +98,8 @@ NEEDS: "dict[str, Needs]" = {
     "explain": NOTHING,
     "feed": EVENTS,
     "gateway": lambda given: NOTHING if given.get("test_message") else EVENTS,
-    "import": lambda given: NOTHING if given["dry_run"] else EVENTS,
-    "infer": KAFKA,
+    "import": lambda given: NOTHING if given["dry_run"] else ALL if given.get("wait") or given.get("show") else EVENTS,
+    "infer": lambda given: NOTHING if is_file_name(given["topic"]) else KAFKA,
     "init": lambda given: NOTHING if given.get("rights") == "show" else ALL,
     "keys add": NOTHING,
     "keys list": NOTHING,
@@ -226,9 +226,13 @@ def _fluvial(
         bool, typer.Option("--version", callback=_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """Aggregate events from Kafka in event time and store the results in Cassandra.
+    """Keep SQL views of Kafka's events up to date in Cassandra.
 
-    Start with: fluvial demo
+    \b
+    From a SQL file to rows:
+      fluvial up views.sql
+      fluvial import TABLE events.csv --wait
+      fluvial sql "FROM VIEW"
     """
 
 

@@ -2,12 +2,13 @@
 
 import json
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
 from fluvial.cli.console import progress
-from fluvial.cli.options import TextOrJsonOption
+from fluvial.cli.options import TextOrJsonOption, existing_file
 from fluvial.cli.settings import settings_for
 from fluvial.errors import ClusterError, SettingsError
 
@@ -27,6 +28,10 @@ def register(app: typer.Typer) -> None:
 
 
 def up(
+    files: Annotated[
+        list[Path] | None,
+        typer.Argument(parser=existing_file, help="SQL or Python files with the tables and views to create."),
+    ] = None,
     brokers: Annotated[
         int | None, typer.Option(help="Kafka brokers: 1 or 3, 0 for none. [default: 1, or the current number]")
     ] = None,
@@ -47,17 +52,26 @@ def up(
         bool, typer.Option("--foreground", "-f", help="Keep running, and stop the servers on Ctrl-C.")
     ] = False,
 ) -> None:
-    """Start Kafka, a registry and Cassandra on this machine.
+    """Start local servers, with the views of a SQL file.
+
+    Starts Kafka, a schema registry and Cassandra. With files, it then does what `fluvial apply` does, and later commands
+    use these files without any setting. Repeat the command after editing them.
 
     All data are stored in `.fluvial/` in the current directory, or in FLUVIAL_CLUSTER_DIR; other commands find the
-    servers automatically. The first run downloads about 250 MB and caches them.
+    servers automatically. The first run downloads Java and the servers, and caches them.
 
+    Example: fluvial up views.sql
     Example: fluvial up --brokers 3 --nodes 3
     """
 
     from fluvial.cluster import ClusterSpec, LocalCluster
     from fluvial.settings import cluster_dir
 
+    declarations = ""
+    if files:
+        from fluvial.cli.local_declarations import check_files
+
+        declarations = check_files(files)
     current = ClusterSpec() if fresh else LocalCluster(cluster_dir()).spec
     spec = replace(
         current,
@@ -73,6 +87,13 @@ def up(
             cluster.wipe()
         cluster.start(report)
     _print_addresses(cluster)
+    next_command = "fluvial init"
+    if declarations:
+        from fluvial.cli.local_declarations import deploy
+
+        cluster.store_declarations(declarations)
+        next_command = deploy()
+    typer.echo(f"Data and logs are in {cluster.directory}. Next: {next_command}. Stop with: fluvial down")
     if foreground:
         _stay(cluster)
 
@@ -150,7 +171,6 @@ def _print_addresses(cluster: "LocalCluster") -> None:
         typer.echo(f"Cassandra  {settings.cassandra.contact_points} port {settings.cassandra.port}")
     if spec.secure:
         typer.echo("Users      `fluvial config` shows their settings, `fluvial init --rights create` their permissions")
-    typer.echo(f"Data and logs are in {cluster.directory}. Next: fluvial init. Stop with: fluvial down")
 
 
 def _stay(cluster: "LocalCluster") -> None:

@@ -8,10 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from fluvial.cli.console import file_progress
+from fluvial.cli.console import file_progress, progress
 from fluvial.cli.options import ConstantsOption, any_path, directory, warn_without_effect
+from fluvial.cli.sql import sql
 
 if TYPE_CHECKING:
+    from fluvial.plan.graph import Catalog
     from fluvial.producers.event_topics import EventTopic
     from fluvial.producers.files.formats import ReadOptions
     from fluvial.producers.files.import_plan import ImportRequest
@@ -19,8 +21,10 @@ if TYPE_CHECKING:
     from fluvial.producers.files.input_files import InputFile
     from fluvial.producers.files.source_files import ImportFileError, SourceFile
     from fluvial.run.importing import ImportSummary
+    from fluvial.settings import Settings
 
 PREVIEWED_FILES = 5
+SHOWN_ROWS = 20
 
 
 def register(app: typer.Typer) -> None:
@@ -30,13 +34,20 @@ def register(app: typer.Typer) -> None:
 
 def import_(
     context: typer.Context,
-    topic: Annotated[str, typer.Argument(help="Topic to publish to, e.g. iot.readings.")],
+    topic: Annotated[str, typer.Argument(help="Table or topic to publish to, e.g. iot.readings.")],
     files: Annotated[
         list[Path],
         typer.Argument(
             parser=any_path, help="Files, folders or archives: CSV, JSON, Parquet, Avro, line protocol, spreadsheets."
         ),
     ],
+    wait: Annotated[
+        bool,
+        typer.Option("--wait", help="Return when all results contain these events. Without workers, do their work."),
+    ] = False,
+    show: Annotated[
+        str | None, typer.Option(metavar="VIEW", help=f"Like --wait, then print {SHOWN_ROWS} rows of this view.")
+    ] = None,
     maps: Annotated[
         list[str] | None,
         typer.Option(
@@ -135,9 +146,7 @@ def import_(
             help="Afterwards advance the watermark, so that all windows with imported events become final.",
         ),
     ] = False,
-    backfill: Annotated[
-        bool, typer.Option("--backfill/--no-backfill", help="Has no effect: workers repair the windows of late events.")
-    ] = True,
+    backfill: Annotated[bool, typer.Option("--backfill/--no-backfill", hidden=True)] = True,
     rejected: Annotated[
         Path | None,
         typer.Option(
@@ -158,6 +167,7 @@ def import_(
     written to <file>.rejected.ndjson with the reason, and the others are imported. The exit code is 1 if no event was
     imported.
 
+    Example: fluvial import readings readings.csv --wait
     Example: fluvial import iot.readings weather.csv.gz --map sensor_id=site --map event_time=date_time
     --melt ambient_temperature,wind_speed --complete
     """
@@ -185,6 +195,9 @@ def import_(
     warn_without_effect({"--no-backfill": not backfill}, "because workers repair the windows of late events")
     settings = load_settings()
     catalog = load_catalog(settings)
+    result_names = {result.name.lower() for result in catalog.select_results()}
+    if show is not None and show.lower() not in result_names:
+        raise typer.BadParameter(f"choose from: {', '.join(sorted(result_names))}", param_hint="--show")
     request = ImportRequest(
         columns=parse_pairs("--map", maps or ()),
         constants=parse_pairs("--constant", constants or ()),
@@ -237,6 +250,7 @@ def import_(
     for line in late_event_lines(catalog, into.topic):
         typer.echo(line, err=True)
     if dry_run:
+        warn_without_effect({"--wait": wait, "--show": show}, "with --dry-run")
         with file_progress() as report:
             summary = asyncio.run(try_out(settings, catalog, into, plan, sources, completing=completing, report=report))
         _print_events(summary.files, into)
@@ -260,6 +274,18 @@ def import_(
     _print_summary(summary, into.topic, settings.gateway.pseudonym_keys)
     if not summary.events:
         raise typer.Exit(1)
+    if wait or show is not None:
+        _wait_for_results(settings, catalog)
+    if show is not None:
+        # Sorting before the limit would read the whole table.
+        sql(f'FROM (FROM "{show}" LIMIT {SHOWN_ROWS}) ORDER BY ALL')
+
+
+def _wait_for_results(settings: "Settings", catalog: "Catalog") -> None:
+    from fluvial.run.catching_up import catch_up
+
+    with progress() as report:
+        catch_up(settings, catalog, report)
 
 
 def _suggest(

@@ -1,17 +1,22 @@
-"""``fluvial infer``: a declaration for a topic of another system."""
+"""``fluvial infer``: a declaration for a file, or for a topic of another system."""
 
 import json
 import re
+import shlex
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fluvial.cli.import_ import parse_zone_option, print_findings
+from fluvial.cli.options import existing_file, is_file_name, warn_without_effect
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
     from fluvial.declare.views import SqlTable
-    from fluvial.producers.external.change_inference import TableSuggestion
     from fluvial.producers.external.inference import Suggestion
+
+SAMPLED_RECORDS = 1_000
 
 
 def register(app: typer.Typer) -> None:
@@ -20,20 +25,33 @@ def register(app: typer.Typer) -> None:
 
 
 def infer(
-    topic: Annotated[str, typer.Argument(help="The full name of a topic with JSON, Avro or Protobuf.")],
-    sample: Annotated[int, typer.Option(min=1, help="The number of records to read, from its end.")] = 1_000,
+    topic: Annotated[
+        str,
+        typer.Argument(
+            metavar="FILE_OR_TOPIC",
+            help="A file for `fluvial import`, or the full name of a topic with JSON, Avro or Protobuf.",
+        ),
+    ],
+    sample: Annotated[
+        int, typer.Option(min=1, help="The number of records to read, from the end of a topic.")
+    ] = SAMPLED_RECORDS,
     timezone: Annotated[
         str | None, typer.Option(metavar="ZONE", help="The zone of times that have none, e.g. Europe/Berlin.")
     ] = None,
-    sql: Annotated[bool, typer.Option("--sql", help="Print a CREATE TABLE and a view instead of Python.")] = False,
+    sql: Annotated[bool, typer.Option("--sql", help="For a topic, print SQL instead of Python.")] = False,
 ) -> None:
-    """Suggest a declaration for another system's topic.
+    """Write a table and a first view for your file or topic.
 
-    Reads a sample, and prints a Python file with a schema, a Topic that copies the records, and a pipeline to start
-    from. What you should check is printed to standard error. Nothing is written to Kafka.
+    Reads a sample, and prints a declaration to start from. For a topic without --sql, that is a Python file with a pipeline.
+    What you should check is printed to standard error. Nothing is written to Kafka, and a file needs no servers.
 
-    Example: fluvial infer orders > orders.py
+    Example: fluvial infer readings.csv > views.sql
+    Example: fluvial infer orders --sql > views.sql
     """
+    if is_file_name(topic):
+        warn_without_effect({"--sample": sample != SAMPLED_RECORDS}, "for a file")
+        _infer_file(existing_file(topic), timezone)
+        return
     import asyncio
 
     from fluvial.avro.registry import Registry
@@ -48,7 +66,9 @@ def infer(
     with Registry(settings.registry) as registry:
         name = detect_format(topic, batches, registry.schema_type)
         if change_table := suggest_change_table(topic, record_format("debezium", registry), batches, timezone):
-            text = _format_statements(change_table.table, change_table.table.name, change_table)
+            text = _format_statements(
+                change_table.table, change_table.table.name, change_table.group, change_table.total
+            )
             typer.echo(text if sql else _wrap_in_python(text), nl=False)
             for note in (f"{topic} seems to have change data of Debezium, as {name}", *change_table.notes):
                 typer.echo(f"note: {note}", err=True)
@@ -61,13 +81,42 @@ def infer(
             typer.echo(f"note: {note}", err=True)
 
 
+def _infer_file(path: Path, timezone: str | None) -> None:
+    from fluvial.producers.convert.times import TimeRules
+    from fluvial.producers.files.formats import ReadOptions, open_sources
+    from fluvial.producers.files.import_plan import ImportRequest
+    from fluvial.producers.files.input_files import input_files
+    from fluvial.producers.files.source_files import ImportFileError
+    from fluvial.producers.files.suggest.tables import ASSUMED_ZONE, infer_table
+
+    name = _as_name(path.name.partition(".")[0])
+    request = ImportRequest(times=TimeRules(parse_zone_option(timezone) if timezone else None))
+    sources = open_sources(input_files([path], None), ReadOptions())
+    print_findings(sources)
+    inferred = infer_table(name, sources, request)
+    import_command = shlex.join(["fluvial", "import", name, str(path)])
+    if inferred is None:
+        raise ImportFileError(
+            f"{path} has neither a column of unambiguous times nor a unique one, and a table needs one of them",
+            hint=f"`{import_command} --dry-run` suggests a table too, and has options such as --time-format",
+        )
+    table = inferred.table
+    measures = [column.name for column in table.columns if column.type.partition("(")[0] in ("DOUBLE", "DECIMAL")]
+    typer.echo(_format_statements(table, name, table.key, next(iter(measures), None)), nl=False)
+    if ASSUMED_ZONE in inferred.options:
+        typer.echo("Note: the times have no zone. Replace UTC below if they are local times.", err=True)
+    options = [*inferred.options, *([shlex.quote(f"--timezone={timezone}")] if timezone else [])]
+    typer.echo("Check the types and keys. With this in views.sql, run:\n  fluvial up views.sql", err=True)
+    typer.echo(f"  {' '.join([import_command, *options])} --show {_view_name(table, name)}", err=True)
+
+
 def sql_text(suggestion: "Suggestion") -> str:
     """Return a SQL file that declares a suggestion, and one view."""
     name = _table_name(suggestion)
     # The topic of a table has its name, so that must differ from the source's.
     table = suggestion.as_table(f"{name}_copy")
     warning = f"-- {_describe_changes(suggestion)}\n" if suggestion.kind.has_changes and not table.primary_key else ""
-    return warning + _format_statements(table, name, suggestion)
+    return warning + _format_statements(table, name, suggestion.group, suggestion.total)
 
 
 def _wrap_in_python(sql: str) -> str:
@@ -75,18 +124,18 @@ def _wrap_in_python(sql: str) -> str:
     return f'from fluvial import Declaration\n\nDECLARATION = Declaration.from_sql("""\n{escaped}""")\n'
 
 
-def _format_statements(table: "SqlTable", name: str, suggestion: "Suggestion | TableSuggestion") -> str:
-    """Return a table, and a view whose name begins with ``name``."""
+def _format_statements(table: "SqlTable", name: str, group: str | None, total: str | None) -> str:
+    """Return a table, and a view whose name begins with ``name``. It sums the column ``total`` by ``group``."""
     from fluvial.producers.table_text import format_name, format_table
 
-    columns = [format_name(suggestion.group)] if suggestion.group else []
+    columns = [format_name(group)] if group else []
     if table.time:
         columns.append(f"time_bucket(INTERVAL 1 HOUR, {format_name(table.time)}) AS window_start")
     columns.append("count(*) AS row_count")
-    if suggestion.total:
-        columns.append(f"sum({format_name(suggestion.total)}) AS total_{suggestion.total}")
+    if total:
+        columns.append(f"sum({format_name(total)}) AS total_{total}")
     lines = [format_table(table)]
-    lines.append(f"CREATE MATERIALIZED VIEW {name}_{'hour' if table.time else 'count'} AS")
+    lines.append(f"CREATE MATERIALIZED VIEW {_view_name(table, name)} AS")
     lines.append(f"SELECT {', '.join(columns)}\nFROM {format_name(table.name)} GROUP BY ALL;\n")
     return "\n".join(lines)
 
@@ -138,7 +187,15 @@ def declaration_text(suggestion: "Suggestion") -> str:
 
 def _table_name(suggestion: "Suggestion") -> str:
     assert suggestion.topic.source is not None
-    return re.sub(r"\W", "_", suggestion.topic.source.topic).lower().lstrip("_0123456789")[:40] or "events"
+    return _as_name(suggestion.topic.source.topic)
+
+
+def _as_name(text: str) -> str:
+    return re.sub(r"\W", "_", text, flags=re.ASCII).lower().lstrip("_0123456789")[:40] or "events"
+
+
+def _view_name(table: "SqlTable", name: str) -> str:
+    return f"{name}_{'hour' if table.time else 'count'}"
 
 
 def _describe_changes(suggestion: "Suggestion") -> str:

@@ -36,12 +36,12 @@ def compile_code(
     Example: fluvial compile
     """
     from fluvial.settings import load_settings
-    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.loading import load_undeployed_catalog
     from fluvial.stream_apps.warm_up import compile_all, compile_declared
 
     if everything and only_declared:
         raise typer.BadParameter("--all and --only-declared contradict each other; use one of them")
-    (compile_declared if only_declared else compile_all)(load_catalog(load_settings()))
+    (compile_declared if only_declared else compile_all)(load_undeployed_catalog(load_settings()))
     if everything:
         from fluvial.run.precompile import compile_services
 
@@ -65,7 +65,7 @@ def init(
     Missing objects are created, existing ones are never altered, so the command can be repeated. Differences from the
     declaration are reported with a fix; the exit code is then 1.
 
-    `--rights show` prints kafka-acls commands and CQL statements, and contacts no server.
+    `--rights show` prints kafka-acls commands and CQL statements, and needs no server.
 
     Example: fluvial init
     """

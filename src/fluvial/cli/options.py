@@ -95,6 +95,11 @@ def existing_file(given: str | Path) -> Path:
     return _readable(path)
 
 
+def is_file_name(name: str) -> bool:
+    """Return whether a name means a file, not a topic: no topic can have it, or it has a suffix and the file exists."""
+    return not re.fullmatch(r"[\w.-]+", name, re.ASCII) or ("." in name and Path(name).is_file())
+
+
 def _readable(path: Path) -> Path:
     if not path.exists():
         raise typer.BadParameter(f"{path} does not exist")

@@ -47,10 +47,10 @@ def run(
     from_available: FromAvailableOption = None,
     http_port: HttpPortOption = None,
 ) -> None:
-    """Run worker, sink and ticker in one process.
+    """Keep all results up to date, in one process.
 
-    The ticker advances the watermark of idle partitions, so that their windows close. If topics of other systems are
-    declared, a copier reads them. Runs until Ctrl-C or SIGTERM.
+    It combines worker, sink and ticker. The ticker advances the watermark of idle partitions, so that their windows close.
+    If topics of other systems are declared, a copier reads them. Runs until Ctrl-C or SIGTERM.
     With --until-caught-up there is no ticker: windows that are still open are written as early rows (final = false).
     If such a run is interrupted, the exit code is 130.
 

@@ -46,7 +46,7 @@ from fluvial.cluster.state import (
 )
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import ClusterError
-from fluvial.settings import CLUSTER_FILE, Settings
+from fluvial.settings import CLUSTER_FILE, DECLARATIONS_FILE, Settings
 
 GRACE_SECONDS = 10.0
 
@@ -251,7 +251,12 @@ class LocalCluster:
         for folder in (*folders, *(self.directory / name for name in ("registry", "security", "logs"))):
             shutil.rmtree(folder, ignore_errors=True)
         self.state_file.unlink(missing_ok=True)
+        (self.directory / DECLARATIONS_FILE).unlink(missing_ok=True)
         return stopped
+
+    def store_declarations(self, declarations: str) -> None:
+        """Make this the default of ``worker.declarations`` for all commands that use the cluster."""
+        (self.directory / DECLARATIONS_FILE).write_text(f"{declarations}\n", encoding="utf-8")
 
     def start_server(self, name: str, report: ReportProgress = no_report) -> None:
         """Start one server, unless it is running, and wait until it is ready; the others may be down.

@@ -68,7 +68,7 @@ class Fluvial:
                     f"Fluvial needs a Declaration, not a {type(declared).__name__}",
                     hint="use Fluvial(Declaration(pipelines, schemas=…), settings)",
                 )
-        self.settings = settings_from({"worker.shipped": not declarations}, settings or {})
+        self.settings = settings_from({"worker.shipped": False} if declarations else {}, settings or {})
         self.catalog = load_catalog(self.settings, declarations)
         self._events = EventPublisher(self.settings, self.catalog)
         self._session: Any = None

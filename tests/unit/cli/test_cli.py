@@ -32,7 +32,7 @@ def test_main_help_groups_all_commands_in_80_columns(
     monkeypatch.setenv("COLUMNS", "80")
     with pytest.raises(SystemExit):
         main(["--help"])
-    _, _, commands = capsys.readouterr().out.partition("\nRun:\n")
+    _, _, commands = capsys.readouterr().out.partition("\nStart here:\n")
     assert max(map(len, commands.splitlines())) <= 80
     assert "..." not in commands
     assert "Other:" not in commands

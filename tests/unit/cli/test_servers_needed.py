@@ -55,7 +55,7 @@ ANSWERING = {"kafka": kafka_port, "registry": http_port, "cassandra": cassandra_
 def needed(name: str, *options: str) -> tuple[Server, ...]:
     """Return the servers that a command needs with some options."""
     needs = NEEDS[name]
-    given = dict.fromkeys(("correct", "decoded", "recompute", "dry_run"), False)
+    given = dict.fromkeys(("correct", "decoded", "recompute", "dry_run"), False) | {"topic": "orders"}
     return needs(given | {o.strip("-").replace("-", "_"): True for o in options}) if callable(needs) else needs
 
 

@@ -1,0 +1,54 @@
+"""What ``fluvial up FILE`` does with its files, before and after the servers start."""
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from fluvial.cli.change import apply
+from fluvial.cli.console import progress
+from fluvial.cli.settings import settings_and_catalog, settings_for
+from fluvial.errors import SettingsError
+from fluvial.settings import load_settings
+from fluvial.stream_apps.loading import load_undeployed_catalog
+
+
+def check_files(files: Sequence[Path]) -> str:
+    """Return the value of ``worker.declarations`` for these files. No server is contacted.
+
+    Raises:
+        SettingsError: another source of settings would hide them from later commands.
+        PipelineError, SchemaError: they have a mistake.
+    """
+    for file in files:
+        if file.suffix.lower() not in (".sql", ".py"):
+            raise SettingsError(
+                f"{file} is neither a .sql nor a .py file",
+                hint=f"if it has data, `fluvial infer {file} > views.sql` writes a table for them",
+            )
+        if "," in str(file.absolute()):
+            raise SettingsError(
+                f"{file.absolute()} has a comma, which separates declarations", hint="move or rename it"
+            )
+    worker = load_settings(cluster_file=Path(os.devnull, "no-cluster")).worker
+    configured_paths = {Path(name.strip()).resolve() for name in worker.declarations.split(",")}
+    if "declarations" in worker.model_fields_set and configured_paths != {file.resolve() for file in files}:
+        raise SettingsError(
+            f"worker.declarations is already set to {worker.declarations!r}",
+            hint="remove it from fluvial.toml or the environment; or add the files there, and run `fluvial apply`",
+        )
+    load_undeployed_catalog(settings_for({"worker.declarations": ",".join(map(str, files))}))
+    # Not resolved: the target of a link may have another suffix.
+    return ",".join(str(file.absolute()) for file in files)
+
+
+def deploy() -> str:
+    """Apply the declarations, copy their external topics, and return the command that the user most likely needs next."""
+    apply()
+    settings, catalog = settings_and_catalog()
+    if not catalog.external_topics(settings.worker.pipelines):
+        return "fluvial import TABLE FILE --wait"
+    from fluvial.run.catching_up import catch_up
+
+    with progress() as report:
+        catch_up(settings, catalog, report)
+    return "fluvial sql, or fluvial run to follow the topics"

@@ -1,0 +1,53 @@
+"""Decides whether SQL files are deployed with the shipped pipelines, for ``worker.shipped = "auto"``."""
+
+import logging
+from collections.abc import Callable, Sequence
+
+from fluvial.declare.pipelines import Declaration
+from fluvial.declare.views import View
+from fluvial.settings import Settings
+from fluvial.stream_apps.shipped import DECLARATION, HASHTAG_MINUTE, SENSOR_MINUTE
+
+log = logging.getLogger(__name__)
+
+# Returns the subjects of the schema registry; None if it does not answer.
+ListSubjects = Callable[[], frozenset[str] | None]
+# Every release has shipped these. One alone could be left from a user's view of that name.
+_MARKERS = (SENSOR_MINUTE, HASHTAG_MINUTE)
+
+
+def needs_shipped(settings: Settings, declarations: Sequence[Declaration], list_subjects: ListSubjects) -> bool:
+    """Return whether a view or a setting names a shipped pipeline, or the deployment has them.
+
+    Raises:
+        PipelineError: a view has a syntax error.
+    """
+    views = [view for declaration in declarations for view in declaration.views]
+    own_names = {view.name.lower() for view in views}
+    own_names |= {table.name.lower() for declaration in declarations for table in declaration.tables}
+    shipped_names = {pipeline.name for pipeline in DECLARATION.pipelines}
+    used_names = {name.strip() for name in settings.worker.pipelines.split(",")}
+    used_names |= {name for view in views for name in _find_read_names(view)}
+    if settings.sink.raw_readings or (used_names - own_names) & shipped_names:
+        return True
+    if all(pipeline.name in own_names for pipeline in _MARKERS):
+        return False
+    subjects = list_subjects()
+    if subjects is not None:
+        return all(f"{settings.kafka.topic(pipeline.result_topic)}-value" in subjects for pipeline in _MARKERS)
+    if "url" not in settings.registry.model_fields_set or own_names & shipped_names:
+        return False
+    # This is the safe mistake: a worker stops if their topics are missing, but it discards the state of what is not declared.
+    log.warning("the registry does not say whether the shipped pipelines are deployed: assuming so. Set worker.shipped")
+    return True
+
+
+def _find_read_names(view: View) -> set[str]:
+    from fluvial.declare.sql.grammar import check_syntax  # these load DuckDB
+    from fluvial.plan.views.references import find_references
+    from fluvial.plan.views.refusals import check_deterministic
+
+    # As in the planner: only the tree of a valid view can be searched.
+    check_syntax(view.select, view.location, f"view {view.name}")
+    check_deterministic(view)
+    return {reference.name.lower() for reference in find_references(view)}

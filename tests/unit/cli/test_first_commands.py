@@ -1,0 +1,74 @@
+"""What `infer FILE`, `up FILE` and `import --show` do before they need a server."""
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from fluvial.cluster import LocalCluster
+from fluvial.settings import Settings, load_settings
+from support.commands import Commands, environment
+
+TABLE = "CREATE TABLE t (k INT PRIMARY KEY);"
+
+
+@pytest.fixture
+def commands(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Commands:
+    monkeypatch.setattr(LocalCluster, "start", lambda *_: pytest.fail("servers were started"))
+    (tmp_path / ".fluvial").mkdir()
+    return Commands(environment(Settings(), FLUVIAL_WORKER__SHIPPED="false"), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("2026 Zähler.csv", "Meter ID;time;Power (kW)\nm1;2026-03-01 10:00;2.5\nm1;2026-03-01 11:00;3\n"),
+        ("order.ndjson", '{"id": 1, "price": 2.5}\n{"id": 2, "price": 3}\n'),
+    ],
+)
+def test_inferred_table_accepts_the_suggested_import(commands: Commands, name: str, text: str) -> None:
+    (commands.folder / name).write_text(text)
+    inferred = commands.run("infer", name)
+    (commands.folder / "views.sql").write_text(inferred.out)
+    LocalCluster(commands.folder / ".fluvial").store_declarations("views.sql")
+    arguments = [*shlex.split(inferred.err.splitlines()[-1])[1:], "--dry-run"]
+    assert "2 events, 0 lines rejected" in commands.run(*arguments).out
+    assert "choose from" in commands.run(*arguments, "--show=other", code=2).err
+
+
+def test_file_without_time_or_key_is_refused(commands: Commands) -> None:
+    (commands.folder / "a.csv").write_text("name,value\na,1.5\na,2.5\n")
+    assert "nor a unique one" in commands.run("infer", "a.csv", code=1).err
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "problem"),
+    [
+        ("views.sql", f"{TABLE}\nCREATE MATERIALIZED VIEW v AS FROM u", "views.sql:2:36: no table or view u"),
+        ("readings.csv", "k\n1\n", "fluvial infer readings.csv"),
+        ("a,b.sql", TABLE, "has a comma"),
+    ],
+)
+def test_up_reports_a_mistake_before_it_starts_servers(commands: Commands, name: str, text: str, problem: str) -> None:
+    (commands.folder / name).write_text(text)
+    assert problem in commands.run("up", name, code=1).err
+
+
+def test_up_refuses_files_that_a_setting_would_hide(commands: Commands) -> None:
+    (commands.folder / "views.sql").write_text(TABLE)
+    (commands.folder / "fluvial.toml").write_text('worker.declarations = "other.sql"')
+    assert "already set to 'other.sql'" in commands.run("up", "views.sql", code=1).err
+
+
+def test_stored_declarations_are_a_default_until_the_data_are_deleted(tmp_path: Path) -> None:
+    cluster = LocalCluster(tmp_path)
+
+    def load(**variables: str) -> str:
+        return load_settings(environ=variables, cluster_file=cluster.state_file).worker.declarations
+
+    cluster.store_declarations("views.sql")
+    cluster.stop()
+    assert load() == "views.sql"
+    assert load(FLUVIAL_WORKER__DECLARATIONS="other.sql") == "other.sql"
+    cluster.wipe()
+    assert load() == ""
