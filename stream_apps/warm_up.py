@@ -88,28 +88,16 @@ def try_pipelines(catalog: Catalog, pipelines: Collection[PlannedPipeline]) -> N
         _warm_up_plans(catalog, {topic: plan for topic, plan in catalog.plans().items() if topic in topics})
 
 
-def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan]) -> None:
-    schemas = {t.name: dict(t.schema) for t in catalog.topics}
-    _process_samples(plans, schemas, _sample_writers(catalog), dict.fromkeys(schemas, 1), key_fields(catalog, plans))
-
-
 def _sample_writers(catalog: Catalog) -> TopicEncoders:
     encoders = {t.name: Encoder(t.schema, 1) for t in catalog.topics if t.role not in ("events", "dead-letter")}
     dead_letter = DatumWriter(load_schema("fluvial.DeadLetter"), 1)
     return TopicEncoders(encoders, dead_letter, catalog.kafka.topic(ALERTS_TOPIC))
 
 
-def warm_up(
-    plans: Mapping[str, TopicPlan],
-    schemas: Mapping[str, Any],
-    writers: TopicEncoders,
-    partitions: Mapping[str, int],
-    key_field: Mapping[str, str],
-    settings: WorkerSettings | None = None,
-) -> None:
-    """Process some generated records of each topic; nothing is read or published. The mappings are by topic. Blocking."""
+def warm_up(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings) -> None:
+    """Process some generated records of each topic. No server is contacted. Blocking."""
     with announced_compilation(log.info):
-        _process_samples(plans, schemas, writers, partitions, key_field, settings)
+        _warm_up_plans(catalog, plans, settings)
 
 
 @contextmanager
@@ -162,14 +150,11 @@ def compile_built_in_aggregates() -> None:
         ordered.opened(ordered.states_at(no_events, no_events, ordered.open_readings()), no_events)
 
 
-def _process_samples(
-    plans: Mapping[str, TopicPlan],
-    schemas: Mapping[str, Any],
-    writers: TopicEncoders,
-    partitions: Mapping[str, int],
-    key_field: Mapping[str, str],
-    settings: WorkerSettings | None = None,
-) -> None:
+def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSettings | None = None) -> None:
+    schemas = {topic.name: dict(topic.schema) for topic in catalog.topics}
+    partitions = dict.fromkeys(schemas, 1)
+    writers = _sample_writers(catalog)
+    key_field = key_fields(catalog, plans)
     if any(plan.views for plan in plans.values()):
         compile_views(settings)
     for topic, plan in plans.items():

@@ -202,7 +202,7 @@ class Worker:
         for topic in plans:
             self.app.agent(self.app.batch_topic(topic), name=f"fluvial.{topic}")(self._agent)
         self._admission = Admission(self.metrics)
-        self._assignment = Assignment(
+        self.assignment = Assignment(
             self._states, self.app, kafka, factory, self._checkpoints, self.metrics, services.check_stores
         )
         # Failures of ticks, marks and corrections only postpone these, so they must not stop the publisher of the results.
@@ -468,7 +468,7 @@ class Worker:
     async def _positions(self, tps: frozenset[TP]) -> Mapping[TP, StartPosition]:
         await self._ensure_publisher()
         await self._ensure_checkpoint_publisher()
-        await self._assignment.update(tps)
+        await self.assignment.update(tps)
         await self._catch_up.start(self.stages)
         if self._repairs is not None and not self._is_repairing:
             self._is_repairing = True
@@ -476,7 +476,7 @@ class Worker:
         for stage in self.stages.values():
             self._wake_corrections(stage)
         self.assigned.set()
-        needed = {tp: self._assignment.required_offset(tp) for tp in self._states}
+        needed = {tp: self.assignment.required_offset(tp) for tp in self._states}
         return {
             tp: StartPosition(self._states[tp].stage.live_offset, at) for tp, at in needed.items() if at is not None
         }

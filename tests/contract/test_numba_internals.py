@@ -1,5 +1,7 @@
 """Internals of numba and llvmlite that `fluvial.compiling` relies on: an upgrade that changes one fails here."""
 
+import subprocess
+import sys
 from pathlib import Path
 
 import numpy as np
@@ -50,6 +52,29 @@ def test_dispatcher_saves_to_and_loads_from_the_given_folders(monkeypatch: pytes
 
     use_folders(monkeypatch, own=None, installed=tmp_path / "kernels")
     assert is_loaded_from_cache()
+
+
+PROGRAM_WITH_KERNEL = """
+import pathlib, sys
+from fluvial.compiling import allocating, kernel_cache
+
+kernel_cache.current_folder = lambda: pathlib.Path(__file__).parent
+
+@allocating
+def hash_all(text):
+    return [hash(text)]
+
+assert hash_all("a") == [hash("a")]
+print("numba.np.linalg" in sys.modules)
+"""
+
+
+@pytest.mark.slow
+def test_cached_kernel_runs_without_the_compiler(tmp_path: Path) -> None:
+    program = tmp_path / "program.py"
+    program.write_text(PROGRAM_WITH_KERNEL)
+    outputs = [subprocess.check_output([sys.executable, program], text=True).strip() for _ in range(2)]
+    assert outputs == ["True", "False"]
 
 
 @pytest.mark.parametrize(

@@ -325,9 +325,11 @@ class Registry:
         )
 
 
-def _tls(settings: RegistrySettings) -> dict[str, str]:
+def _tls(settings: RegistrySettings) -> dict[str, Any]:
+    is_plain = all(url.strip().startswith("http://") for url in settings.url.split(","))
     options = {
-        "ssl.ca.location": settings.ssl_ca_location,
+        # The client takes 50 ms to load the public authorities, even if it will never see a certificate.
+        "ssl.ca.location": False if is_plain and settings.ssl_ca_location is None else settings.ssl_ca_location,
         "ssl.certificate.location": settings.ssl_certificate_location,
         "ssl.key.location": settings.ssl_key_location,
         "ssl.key.password": settings.secret("ssl_key_password"),

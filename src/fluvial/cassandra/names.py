@@ -2,6 +2,9 @@
 
 from cassandra import metadata
 
+# What the rows were computed from: see `fluvial.verify.stores`.
+MARKS_TABLE = "store_marks"
+
 
 def protect_name(name: str) -> str:
     """Return a name as an identifier, in quotes if it needs them."""

@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 # These spend most of their time on imports or on compiling, whose objects stay in use. So collections would find little.
-COMMANDS_WITH_LITTLE_GARBAGE = frozenset({"query", "plot", "sql", "ledger", "init", "compile"})
+# For workers and sinks, that ends when they have started (`fluvial.run.lifecycle.run_apps`).
+COMMANDS_WITH_LITTLE_GARBAGE = frozenset({"query", "plot", "sql", "ledger", "init", "compile", "run", "worker", "sink"})
 
 COMMAND_FILES = (
     "demo",

@@ -14,6 +14,7 @@ import contextlib
 import fcntl
 import functools
 import hashlib
+import importlib
 import os
 import shutil
 import sys
@@ -24,6 +25,7 @@ from typing import Any
 
 import numba
 from numba.core.caching import CompileResultCacheImpl, FunctionCache, NullCache, UserProvidedCacheLocator
+from numba.core.runtime import rtsys
 
 from fluvial.errors import FluvialError
 from fluvial.paths import cache_dir, private_folder
@@ -48,7 +50,17 @@ class _ReadOnlyImplementation(CompileResultCacheImpl):  # type: ignore[misc]
     _locator_classes = (_ReadOnlyLocator,)
 
 
-class _ReadOnlyCache(FunctionCache):  # type: ignore[misc]
+class _KernelCache(FunctionCache):  # type: ignore[misc]
+    def load_overload(self, signature: Any, context: Any) -> Any:
+        """Load machine code without setting up the compiler, which takes longer than loading all kernels of a worker."""
+        # Machine code refers to the symbols that these two define.
+        importlib.import_module("numba.cpython.hashing")
+        rtsys.initialize(context)
+        with self._guard_against_spurious_io_errors():
+            return self._load_overload(signature, context)
+
+
+class _ReadOnlyCache(_KernelCache):
     _impl_class = _ReadOnlyImplementation
 
 
@@ -65,7 +77,7 @@ class LazyCache:
 
     @functools.cached_property
     def _cache(self) -> Any:
-        return self._open(FunctionCache, current_folder())
+        return self._open(_KernelCache, current_folder())
 
     def _open(self, cache_class: Any, folder: Path | None) -> Any:
         if folder is None:

@@ -15,7 +15,7 @@ from confluent_kafka.admin import (
 )
 
 from fluvial.cassandra import DRIVER_ERRORS
-from fluvial.cassandra.names import protect_name
+from fluvial.cassandra.names import MARKS_TABLE, protect_name
 from fluvial.declare.lookups import starts_topic
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
@@ -24,7 +24,7 @@ from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.producers.external.names import copier_id, letter_topic, position_topic
 from fluvial.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
-from fluvial.query.tables import CATALOGUE, FORMER_CATALOGUE, MARKS_TABLE
+from fluvial.query.tables import CATALOGUE, FORMER_CATALOGUE
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.operators.alerts.corrections.messages import has_row_rules
 from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks

@@ -175,8 +175,6 @@ def _aggregates(types: Mapping[str, str], primary_key: Collection[str]) -> tuple
 CATALOGUE = "series_catalogue"
 # Earlier versions wrote this table. Its series are still listed.
 FORMER_CATALOGUE = "series"
-# What the rows were computed from: see `fluvial.verify.stores`.
-MARKS_TABLE = "store_marks"
 # Partitions of the catalogue per table.
 SHARDS = 16
 SCHEMA = pa.schema([("key", pa.list_(pa.string())), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])

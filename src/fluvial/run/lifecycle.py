@@ -30,6 +30,8 @@ SIGNALS = (signal.SIGINT, signal.SIGTERM)
 ROTATION_SECONDS = 30.0
 # How long the tasks and threads of a service that has ended may take to finish.
 EXIT_SECONDS = 90.0
+# Commands start with a high threshold. Running services need a low one, because a reference cycle can keep a whole batch.
+GC_THRESHOLD = 700
 # Open files of a server besides those of its clients: libraries, logs, Kafka and Cassandra.
 SPARE_FILES = 256
 # The settings with files that clients and servers only read when they are created: certificates, keys and Kafka's password.
@@ -97,6 +99,7 @@ async def run_apps(apps: "Sequence[BatchApp]", *until: Awaitable[object]) -> Non
     """
     if owns_process():
         gc.freeze()  # each full collection would stop all threads to check the imported modules again
+        gc.set_threshold(GC_THRESHOLD)
     running = [asyncio.create_task(a.run()) for a in apps]
     ends: list[asyncio.Future[Any]] = [asyncio.ensure_future(u) for u in until]
     try:

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 
 from faust.types import TP
@@ -19,7 +19,7 @@ from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.sink import WatchedSink, build_sink
 from fluvial.run.ticker import live_topics, new_ticker
-from fluvial.run.worker import build_worker
+from fluvial.run.worker import building_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
@@ -101,14 +101,15 @@ async def _worker_and_sink(
     settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None
 ) -> AsyncIterator[tuple[Worker, WatchedSink]]:
     async with traced(settings.traces, "run") as tracing:
-        with Registry(settings.registry) as registry:
-            worker = build_worker(settings, catalog, registry, from_available, traces=tracing)
-            sink = build_sink(settings, catalog, registry, from_available, traces=tracing)
+        with Registry(settings.registry) as registry, ExitStack() as clients:
+            with building_worker(settings, catalog, registry, from_available, tracing) as worker:
+                sink = build_sink(
+                    settings, catalog, registry, from_available, traces=tracing, deployment=worker.deployment
+                )
+                clients.callback(sink.close)
+            worker.assignment.check_stores = None  # the sink has just made this check, and repeats it
             sink.expects_more = partial(_should_collect, worker, {p.result_topic: p for p in catalog.pipelines})
-            try:
-                yield worker, sink
-            finally:
-                sink.close()
+            yield worker, sink
 
 
 def _should_collect(worker: Worker, pipelines: Mapping[str, PlannedPipeline], result_topic: str) -> bool:

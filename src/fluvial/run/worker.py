@@ -1,6 +1,9 @@
 """``fluvial worker`` as a process: codecs and topics; and the app that ``faust -A fluvial.stream_apps worker`` finds."""
 
 import logging
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 
@@ -35,7 +38,7 @@ from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.app import BatchApp
-from fluvial.transport.deployment import read_deployment
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import NOTHING_ERASED, read_erased, read_skipped_by_views
 from fluvial.transport.gaps import AcceptedGaps
 
@@ -79,34 +82,64 @@ def build_worker(
         SchemaError: a schema is not registered.
         PipelineError: the settings name an unknown pipeline.
     """
+    with building_worker(settings, catalog, registry, from_available, traces) as worker:
+        return worker
+
+
+@contextmanager
+def building_worker(
+    settings: Settings, catalog: Catalog, registry: Registry, from_available: AcceptedGaps | None, traces: Tracer
+) -> Iterator[Worker]:
+    """Yield what `build_worker` returns. Its kernels are loaded while this function and the block wait for servers."""
     reuse_batch_memory()
     plans = catalog.plans(settings.worker.pipelines)
     rekeyed = {topic for plan in plans.values() for topic in plan.rekeyed_topics}
-    schemas = {topic: catalog.schema_of(topic) for topic in plans}
-    decoders = {topic: Decoder(schema, registry) for topic, schema in schemas.items()}
+    # Before the warm-up, which may compile for a minute.
     partitions = partition_counts(
         settings.kafka, {*plans, *rekeyed, settings.kafka.topic(checkpoint_topic(settings.worker.group))}
     )
-    guard = _new_guard(settings, set(partitions))
-    writers = topic_encoders(plans, rekeyed, catalog, registry)
-    warm_up(plans, schemas, writers, partitions, key_fields(catalog, plans), settings.worker)
-    generation = settings.worker.generation
-    erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
-    deployment = read_deployment(settings)
-    if generation > deployment.recorded_generation:
-        from fluvial.correct.rebuild.raised_generation import (
-            record_raised_generation,  # slow to import, and rarely needed
-        )
+    with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
+        warming_up = pool.submit(warm_up, catalog, plans, settings.worker)
+        guard = _new_guard(settings, set(partitions))
+        writers = topic_encoders(plans, rekeyed, catalog, registry)
+        generation = settings.worker.generation
+        erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
+        deployment = read_deployment(settings)
+        if generation > deployment.recorded_generation:
+            warming_up.result()  # declarations that fail must not be recorded
+            # Slow to import, and rarely needed.
+            from fluvial.correct.rebuild.raised_generation import record_raised_generation
 
-        deployment = record_raised_generation(settings, catalog, registry, deployment)
-    require_deployed(settings, catalog, deployment)
+            deployment = record_raised_generation(settings, catalog, registry, deployment)
+        require_deployed(settings, catalog, deployment)
+        factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
+        services = WorkerServices(
+            repair_log=DeferredLog(settings, catalog),
+            alert_history=_alert_history(settings) if any(plan.alerts for plan in plans.values()) else None,
+            guard=guard,
+            check_stores=partial(_check_stores, settings, catalog, deployment),
+            find_split_keys=partial(_find_split_keys, settings, catalog),
+            erased=erased,
+        )
+        yield Worker(settings.kafka, factory, writers, services, from_available, traces=traces)
+        warming_up.result()
+
+
+def _new_factory(
+    settings: Settings,
+    catalog: Catalog,
+    registry: Registry,
+    plans: dict[str, TopicPlan],
+    partitions: dict[str, int],
+    deployment: DeploymentRecord,
+) -> StageFactory:
     worker = settings.worker
     if any(map(deployment.is_held, deployment.rebuilds)):
         worker = worker.model_copy(update={"checkpoint_seconds": min(worker.checkpoint_seconds, PROGRESS_SECONDS)})
-    factory = StageFactory(
+    return StageFactory(
         worker,
         plans,
-        decoders,
+        {topic: Decoder(catalog.schema_of(topic), registry) for topic in plans},
         partitions,
         deployment,
         key_fields=key_fields(catalog, plans),
@@ -114,15 +147,6 @@ def build_worker(
         skipped_by_views=read_skipped_by_views(settings.kafka, plans, view_generations(plans.values(), deployment)),
         lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
     )
-    services = WorkerServices(
-        repair_log=DeferredLog(settings, catalog),
-        alert_history=_alert_history(settings) if any(plan.alerts for plan in plans.values()) else None,
-        guard=guard,
-        check_stores=partial(_check_stores, settings, catalog),
-        find_split_keys=partial(_find_split_keys, settings, catalog),
-        erased=erased,
-    )
-    return Worker(settings.kafka, factory, writers, services, from_available, traces=traces)
 
 
 def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
@@ -131,7 +155,7 @@ def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:
     return TopicGuard(admin.topic_shapes(topics), partial(impatient_admin.topic_shapes, topics))
 
 
-def _check_stores(settings: Settings, catalog: Catalog) -> None:
+def _check_stores(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
     """Refuse a log other than that of the tables' rows. Without Cassandra, start anyway: only repairs need it.
 
     Sinks make the same check before they write.
@@ -139,7 +163,7 @@ def _check_stores(settings: Settings, catalog: Catalog) -> None:
     from fluvial.verify.stores.losses import find_topic_losses, require_same_log  # imports Cassandra's driver
 
     try:
-        losses = find_topic_losses(settings, catalog)
+        losses = find_topic_losses(settings, catalog, deployment)
     except FluvialError as e:
         log.info("starting without comparing the topics with the tables: %s", e.message)
         return

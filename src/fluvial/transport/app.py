@@ -34,6 +34,7 @@ import secrets
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -43,6 +44,7 @@ import faust
 from faust.assignor import PartitionAssignor
 from faust.tables import TableManager
 from faust.types import TP
+from mode.utils import imports as mode_imports
 from yarl import URL
 
 from fluvial.errors import TransportError
@@ -65,6 +67,9 @@ from fluvial.transport.lag import Watchdog
 MAX_PARTITIONS = 1024
 
 log = logging.getLogger(__name__)
+
+# Faust would read the metadata of all installed packages again for each of its kinds of extension.
+mode_imports.entry_points = cache(mode_imports.entry_points)
 
 Positions = Callable[[frozenset[TP]], Awaitable[Mapping[TP, int | StartPosition]]]
 Revoked = Callable[[frozenset[TP]], Awaitable[None]]

@@ -212,6 +212,8 @@ def librdkafka_config(kafka: KafkaSettings) -> dict[str, Any]:
         "logger": logging.getLogger(KAFKA_CLIENT),
         # By default, a broker creates any topic that a producer or an admin client asks about.
         "allow.auto.create.topics": False,
+        # Each new client waits for half of this before its second connection. After failures, it doubles up to its maximum.
+        "reconnect.backoff.ms": 20,
     }
     if kafka.idle_seconds is not None:
         config["connections.max.idle.ms"] = int(1000 * kafka.idle_seconds)

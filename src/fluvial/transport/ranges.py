@@ -16,7 +16,7 @@ from fluvial.transport.messages import PlainRecord
 from fluvial.transport.offsets import PartitionId
 
 RECORDS_PER_POLL = 100
-POLL_SECONDS = 0.02
+POLL_SECONDS = 0.005
 # Left to itself, a connected consumer looks up the leaders of a newly assigned topic after up to this time.
 LEADER_LOOKUP_SECONDS = 1.0
 SMALL_FETCHES = {"queued.min.messages": 1, "max.partition.fetch.bytes": 64 << 10, "log_level": 2}
@@ -29,7 +29,7 @@ _CONSUMER_OPTIONS = {
     # The end of a partition is a separate event, because transaction markers use offsets without a record.
     "enable.partition.eof": True,
     # The broker reports the end by an empty response, after waiting for this time.
-    "fetch.wait.max.ms": 20,
+    "fetch.wait.max.ms": 5,
     # By default, a full queue stops fetching for a second.
     "fetch.queue.backoff.ms": 10,
 }

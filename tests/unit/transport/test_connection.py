@@ -41,7 +41,7 @@ SASL = KafkaSettings(
 
 def test_plain_text_only_needs_the_brokers() -> None:
     expected = {"bootstrap.servers": "a:1, b:2", "security.protocol": "PLAINTEXT", "logger": LOGGER}
-    assert librdkafka_config(PLAIN) == expected | {"allow.auto.create.topics": False}
+    assert librdkafka_config(PLAIN) == expected | {"allow.auto.create.topics": False, "reconnect.backoff.ms": 20}
     assert bootstrap_servers(PLAIN) == ["a:1", "b:2"]
     assert ssl_context(PLAIN) is None
 

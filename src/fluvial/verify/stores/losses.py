@@ -77,13 +77,13 @@ def find_losses(settings: Settings, catalog: Catalog) -> list[Loss]:
     Raises:
         CassandraError, TransportError: a server does not answer, or denies access.
     """
-    with _new_check(settings, catalog) as check:
+    with _new_check(settings, catalog, read_deployment(settings)) as check:
         return check.find_losses()
 
 
-def find_topic_losses(settings: Settings, catalog: Catalog) -> list[Loss]:
+def find_topic_losses(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> list[Loss]:
     """Return those of `find_losses` that stop services. It needs no access to result topics and tables."""
-    with _new_check(settings, catalog) as check:
+    with _new_check(settings, catalog, deployment) as check:
         return check.find_source_losses()
 
 
@@ -106,11 +106,11 @@ def require_same_log(losses: Sequence[Loss]) -> None:
 
 
 @contextmanager
-def _new_check(settings: Settings, catalog: Catalog) -> Iterator["StoreCheck"]:
+def _new_check(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Iterator["StoreCheck"]:
     with (
         connected(settings.cassandra, "read") as session,
         Registry(settings.registry) as registry,
-        closing(StoreCheck(settings, catalog, read_deployment(settings), session, registry)) as check,
+        closing(StoreCheck(settings, catalog, deployment, session, registry)) as check,
     ):
         yield check
 

@@ -6,8 +6,7 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from fluvial.cassandra import prepare_cached
-from fluvial.cassandra.names import protect_name
-from fluvial.query.tables import MARKS_TABLE
+from fluvial.cassandra.names import MARKS_TABLE, protect_name
 
 
 @dataclass(frozen=True, slots=True)

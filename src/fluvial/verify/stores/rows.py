@@ -17,7 +17,6 @@ from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
-from fluvial.query.tables import stored_layouts
 from fluvial.settings import Settings
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
@@ -54,6 +53,8 @@ class RowSampler:
         Return None if no row there can tell. The greater share of two samples counts: the oldest rows show that a table was
         emptied, even if all open windows have been written again since; the newest ones that it was restored from a backup.
         """
+        from fluvial.query.tables import stored_layouts  # loads Arrow, which the check of a worker does without
+
         layout = self.pipeline.layout if isinstance(self.pipeline, PlannedView) else None
         if layout != stored_layouts(self.session, self.settings.cassandra.keyspace).get(self.pipeline.name):
             return None  # the table is that of another declaration

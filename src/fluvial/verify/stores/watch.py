@@ -5,10 +5,10 @@ import logging
 import threading
 from collections.abc import Iterator
 
+from fluvial.cassandra.names import MARKS_TABLE
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError
-from fluvial.query.tables import MARKS_TABLE
 from fluvial.transport.app import BatchApp
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.verify.stores.losses import Loss, StoreCheck, StoreLostError, describe_losses, require_same_log
