@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -22,6 +22,7 @@ from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.errors import FluvialError, SinkError
 from fluvial.parsing.timestamps import readable_utc
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
+from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.deletions import deletion_batches, prepare_delete
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches, writable_rows
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
@@ -85,6 +86,7 @@ class _PreparedSlice:
     ages: RowAges
     new_series: NewSeries | None
     urgency: Urgency
+    nulls: int
 
 
 @dataclass(slots=True)
@@ -152,6 +154,11 @@ class Sink:
             max_in_flight=settings.max_in_flight,
             timeout_seconds=cassandra.request_timeout_seconds,
         )
+        self._loaders = {
+            name: BulkLoader(session, plan, cassandra.request_timeout_seconds, clients.clock)
+            for name, plan in self._plans.items()
+            if cassandra.bulk_load
+        }
         self.counts = SinkCounts()
         self._publisher: Publisher | None = None
         self._pool = ThreadPoolExecutor(2, "fluvial-rows")
@@ -208,8 +215,8 @@ class Sink:
 
     async def write_ahead(self, records: RecordColumns) -> None:
         """Write rows before their turn, without the app. Their turn still comes, and yields their dead letters."""
-        for rows in await self._in_thread(partial(slices_by_key, records)):
-            await self._write_slice(records, rows)
+        async for _ in self._write_slices(records, await self._in_thread(partial(slices_by_key, records))):
+            pass
 
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
@@ -256,8 +263,8 @@ class Sink:
             topic = self._topics[batches[0].topic]
             records, slices = await self._in_thread(partial(_read_slices, batches, topic.erased_offsets))
             errors: list[RowError] = []
-            for rows in slices:
-                errors += await self._write_slice(records, rows)
+            async for slice_errors in self._write_slices(records, slices):
+                errors += slice_errors
                 if len(slices) > 1 or self._waiting.is_waiting(topic.name):
                     # Under overload, a partition can wait for minutes until it has had its turn and is acknowledged.
                     self.app.advancing_topics.add(topic.name)
@@ -274,17 +281,48 @@ class Sink:
             if not isinstance(e, FluvialError):
                 raise
 
-    async def _write_slice(self, records: RecordColumns, rows: I64) -> list[RowError]:
-        """Write some of the records; return the errors of those that are invalid or that Cassandra rejects."""
+    async def _write_slices(self, records: RecordColumns, slices: Sequence[I64]) -> AsyncIterator[list[RowError]]:
+        """Write the records. After each slice, yield the errors of those that are invalid or that Cassandra rejects."""
+        if loaded_slices := await self._try_bulk_load(records, slices):
+            for prepared in loaded_slices:
+                self.writer.counts.add_bulk_loaded(prepared.rows)
+                yield await self._finish_slice(records, prepared, [])
+            return
+        # Each slice is prepared just before its write, even after a failed load: its times to live count from then.
+        for rows in slices:
+            prepared = await self._prepare_slice(records, rows)
+            with self._trace_write(prepared.records, prepared.rows.rows):
+                rejected = await self.writer.try_write(prepared.rows, prepared.urgency)
+            yield await self._finish_slice(records, prepared, rejected)
+
+    async def _try_bulk_load(self, records: RecordColumns, slices: Sequence[I64]) -> list[_PreparedSlice]:
+        """Store the rows of all slices as one SSTable, and return the slices; or return none."""
+        loader = self._loaders.get(records.topic)
+        if loader is None or self._away or not loader.accepts(len(records)):
+            return []
+        now_ms = self._wall_ms()
+        prepared_slices = [await self._prepare_slice(records, rows, now_ms) for rows in slices]
+        with self._trace_write(records, sum(prepared.rows.rows for prepared in prepared_slices)):
+            is_loaded = await loader.try_load([prepared.rows for prepared in prepared_slices], now_ms)
+        return prepared_slices if is_loaded else []
+
+    async def _prepare_slice(self, records: RecordColumns, rows: I64, now_ms: int | None = None) -> _PreparedSlice:
         while True:
             try:
-                prepared = await self._in_thread(lambda: self._prepare(select_records(records, rows)))
-                break
+                return await self._in_thread(
+                    lambda: self._prepare(select_records(records, rows), now_ms or self._wall_ms())
+                )
             except RegistryUnavailableError as e:
                 log.warning("%s: retrying in %.0f s", e, REGISTRY_RETRY_SECONDS)
                 with self.app.expected_wait("the schema registry is unavailable"):
                     await asyncio.sleep(REGISTRY_RETRY_SECONDS)
-        rejected = await self._write_rows(prepared)
+
+    async def _finish_slice(
+        self, records: RecordColumns, prepared: _PreparedSlice, rejected: list[RowError]
+    ) -> list[RowError]:
+        """Write the deletions and series of a slice whose rows are stored or ``rejected``; return all of its errors."""
+        self.counts.read += len(prepared.records)
+        self.counts.nulls += prepared.nulls
         if prepared.deletions is not None:
             rejected += await self.writer.try_write(prepared.deletions)
         if prepared.new_series is not None and self._catalogue is not None:
@@ -296,9 +334,9 @@ class Sink:
             for error in (*prepared.errors, *rejected)
         ]
 
-    async def _write_rows(self, prepared: _PreparedSlice) -> list[RowError]:
-        """Write the rows; return those that Cassandra rejects."""
-        records, span = prepared.records, None
+    @contextlib.contextmanager
+    def _trace_write(self, records: RecordColumns, rows: int) -> Iterator[None]:
+        span = None
         if self._traces.on and len(records):
             span = self._traces.processing(
                 self._settings.group,
@@ -309,10 +347,11 @@ class Sink:
                 traceparents(records),
             )
         if span is None:
-            return await self.writer.try_write(prepared.rows, prepared.urgency)
+            yield
+            return
         table = self._topics[records.topic].target.table.name
-        with span, self._traces.writing(span, self._keyspace, table, sum(prepared.rows.counts)):
-            return await self.writer.try_write(prepared.rows, prepared.urgency)
+        with span, self._traces.writing(span, self._keyspace, table, rows):
+            yield
 
     async def _publish_dead_letters(self, records: RecordColumns, errors: Sequence[RowError]) -> None:
         self.counts.dead_lettered += len(errors)
@@ -339,7 +378,7 @@ class Sink:
             return e.message
         return None
 
-    def _prepare(self, records: RecordColumns) -> _PreparedSlice:
+    def _prepare(self, records: RecordColumns, now_ms: int) -> _PreparedSlice:
         topic, plan = self._topics[records.topic], self._plans[records.topic]
         events = topic.decoder.decode(records)
         if (is_erased := erased_rows(events, topic.erased_windows)).any():
@@ -357,7 +396,7 @@ class Sink:
             columns,
             chosen,
             stamps,
-            now_ms=self._wall_ms(),
+            now_ms=now_ms,
             rows_per_batch=self._settings.rows_per_batch,
             owner=self._owner,
         )
@@ -370,15 +409,14 @@ class Sink:
                 stamps.written,
                 rows_per_batch=self._settings.rows_per_batch,
             )
-        self.counts.read += len(records)
-        self.counts.nulls += int((~events.ok).sum()) - len(events.errors)
+        nulls = int((~events.ok).sum()) - len(events.errors)
         self._warn_expired(topic.name, topic, rows.expired)
         new_series = self._find_new_series(topic, columns, chosen)
         if topic.target.layout is not None:  # no row of a view is final, whatever its columns are called
             ages = RowAges(rows.source, np.full(rows.rows, NO_TIME), records.timestamp[rows.source])
-            return _PreparedSlice(records, rows, deletions, errors, ages, new_series, Urgency.EARLY)
+            return _PreparedSlice(records, rows, deletions, errors, ages, new_series, Urgency.EARLY, nulls)
         ages = row_ages(records, events, rows.source)
-        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages))
+        return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages), nulls)
 
     def _find_new_series(self, topic: SinkTopic, columns: Columns, rows: I64) -> NewSeries | None:
         if self._catalogue is None:

@@ -71,4 +71,5 @@ def deletion_batches(
         source=rows,
         starts=starts,
         ttl=None,
+        written=timestamps[rows],
     )

@@ -303,6 +303,7 @@ class RowBatches:
     Its bytes are ``body[bounds[i]:bounds[i + 1]]``. ``rows`` is the number of rows in all batches. ``expired`` rows were past
     their retention, ``superseded`` ones had a newer row with the same primary key. Row j of all batches is row ``source[j]`` of
     the columns; its bytes are ``body[starts[j]:starts[j + 1]]``, and end with ``ttl[j]`` in seconds if the rows expire.
+    Its write timestamp is ``written[j]``.
     """
 
     plan: InsertPlan
@@ -316,6 +317,7 @@ class RowBatches:
     source: I64
     starts: I64
     ttl: I64 | None
+    written: I64
 
     def __len__(self) -> int:
         return len(self.counts)
@@ -438,6 +440,7 @@ def row_batches(
         rows,
         np.append(packed.start, len(packed.buffer)),
         None if ttl is None else ttl[rows],
+        stamps.written[rows],
     )
 
 

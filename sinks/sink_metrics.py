@@ -87,6 +87,7 @@ class SinkMetrics:
         yield self._records.family()
         yield self._dead.family()
         yield MetricFamily(metrics.SINK_ROWS, {(): counts.rows})
+        yield MetricFamily(metrics.SINK_BULK_ROWS, {(): counts.bulk_loaded})
         not_written = {"expired": counts.expired, "superseded": counts.superseded, "rejected": counts.rejected}
         yield MetricFamily(metrics.SINK_NOT_WRITTEN, {(reason,): rows for reason, rows in not_written.items()})
         series = self.catalogue.counts.rejected if self.catalogue is not None else 0

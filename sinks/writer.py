@@ -55,10 +55,11 @@ class Urgency(IntEnum):
 class WriterCounts:
     """The counters of a writer; ``limit`` and ``in_flight`` are current values, ``paused_since`` is a monotonic time.
 
-    Cassandra has acknowledged ``rows`` and rejected ``rejected`` rows.
+    Cassandra has acknowledged ``rows``, of which ``bulk_loaded`` were streamed, and rejected ``rejected`` rows.
     """
 
     rows: int = 0
+    bulk_loaded: int = 0
     rejected: int = 0
     batches: int = 0
     retries: int = 0
@@ -68,6 +69,13 @@ class WriterCounts:
     in_flight: int = 0
     pauses: int = 0
     paused_since: float | None = None
+
+    def add_bulk_loaded(self, batches: RowBatches) -> None:
+        """Count rows that were streamed instead of written."""
+        self.rows += batches.rows
+        self.bulk_loaded += batches.rows
+        self.expired += batches.expired
+        self.superseded += batches.superseded
 
 
 class _Write:

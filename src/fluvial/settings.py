@@ -278,6 +278,11 @@ class CassandraSettings(_Section):
     write_consistency: Consistency = "LOCAL_QUORUM"
     read_consistency: Consistency = "LOCAL_QUORUM"
     request_timeout_seconds: float = Field(10.0, gt=0)
+    bulk_load: bool = Field(
+        False,
+        description="sinks stream large backlogs to the storage port of the replicas, as sstableloader does, and use CQL "
+        "if that fails; on for the cluster of `fluvial up`, unless it is secured",
+    )
     results_archive: str | None = Field(
         None,
         description="directory or URL where `fluvial archive --results` keeps final rows; `fluvial query` names it when rows "
@@ -641,9 +646,8 @@ def load_settings(
         if named and not config_file.exists():
             raise SettingsError(f"FLUVIAL_CONFIG names {named}, which does not exist", hint="correct or unset it")
     cluster_file = cluster_file or cluster_dir() / CLUSTER_FILE
-    sources: list[tuple[str, dict[str, Any]]] = []
-    if cluster_file.exists():
-        sources.append((str(cluster_file), _cluster_settings(cluster_file)))
+    local_settings = _cluster_settings(cluster_file) if cluster_file.exists() else {}
+    sources = [(str(cluster_file), local_settings)]
     declarations_file = cluster_file.with_name(DECLARATIONS_FILE)
     if declarations_file.exists():
         declarations = declarations_file.read_text(encoding="utf-8").strip()
@@ -655,7 +659,13 @@ def load_settings(
             raise SettingsError(f"{config_file}: {e}", hint="fix the TOML syntax") from None
     sources.append(("the environment", _nest(_environment_settings(environ))))
     sources.append(("the command line", _nest({k: v for k, v in (flags or {}).items() if v is not None})))
-    return _validate(sources)
+    settings = _validate(sources)
+    local_node = local_settings.get("cassandra", {})
+    if any(local_node.get(name) != getattr(settings.cassandra, name) for name in ("contact_points", "port")):
+        # Only its operator can allow sinks to use the storage port of another cluster.
+        local_node.pop("bulk_load", None)
+        return _validate(sources)
+    return settings
 
 
 def _environment_settings(environ: Mapping[str, str]) -> dict[str, str]:

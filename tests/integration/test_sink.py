@@ -112,6 +112,24 @@ async def test_tables_converge_for_any_order_and_repetition(
     assert means(tables) == newest(rows)
 
 
+@pytest.mark.parametrize("stream_fails", [False, True])
+async def test_backlog_is_streamed_or_else_written_with_cql(kafka, tables, monkeypatch, stream_fails) -> None:
+    if stream_fails:
+        monkeypatch.setattr("fluvial.sinks.bulk.streaming.FORMAT", "unknown")
+    rows = [(f"s{i % 50}", TODAY_MS - i // 50 * MINUTE_MS, float(i), 0, i) for i in range(3000)]
+    with fresh_topic(kafka) as topic, fresh_dead_letters(kafka, topic):
+        publish(kafka, topic, [b"damaged"])
+        async with Publisher(kafka) as publisher:
+            changes = minute_changes([*((row, False) for row in rows), (rows[0], True)])
+            await (await publisher.publish_records(topic, changes))
+        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+            await running.catch_up()
+    assert running.sink.writer.counts.bulk_loaded == (0 if stream_fails else len(rows))
+    assert running.sink.counts.read == len(rows) + 2
+    assert running.sink.counts.dead_lettered == 1
+    assert means(tables) == newest(rows[1:])
+
+
 async def test_deletion_removes_the_versions_up_to_its_own_in_any_order(
     kafka: KafkaSettings, tables: CassandraSettings
 ) -> None:

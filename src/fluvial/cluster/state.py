@@ -236,6 +236,7 @@ def settings_of(spec: ClusterSpec, ports: Mapping[str, Ports]) -> dict[str, dict
             "contact_points": ",".join(NODE_HOSTS[: spec.nodes]),
             "port": ports["cassandra-1"]["native"],
             "replication_factor": min(spec.nodes, 3),
+            "bulk_load": not spec.secure,
         }
     return settings
 

@@ -110,6 +110,7 @@ CHECKPOINT_AGE = _metric("fluvial_checkpoint_age_seconds", "gauge", "seconds", "
 
 SINK_RECORDS = _metric("fluvial_sink_records_total", "counter", "records", "sink", "Processed result records.", "topic")
 SINK_ROWS = _metric("fluvial_sink_rows_total", "counter", "rows", "sink", "Rows that Cassandra has acknowledged.")
+SINK_BULK_ROWS = _metric("fluvial_sink_bulk_loaded_rows_total", "counter", "rows", "sink", "Acknowledged rows that were streamed as SSTables instead of written with CQL.")
 SINK_NOT_WRITTEN = _metric("fluvial_sink_rows_not_written_total", "counter", "rows", "sink", "Skipped rows: expired (past the table's retention), superseded (a later row of the same window is in the same batch) or rejected (Cassandra rejects them; they are dead-lettered).", "reason")
 SINK_SERIES_REJECTED = _metric("fluvial_sink_series_rejected_total", "counter", "rows", "sink", "Rows of the series catalogue that Cassandra rejects: `fluvial series` lacks these series, or shows too short a time range for them.")
 SINK_DEAD = _metric("fluvial_sink_dead_lettered_total", "counter", "records", "sink", "Dead-lettered records: not decodable as rows, or rejected by Cassandra.", "topic")

@@ -6,6 +6,7 @@ classes of users remain to be compiled.
 
 import json
 from datetime import timedelta
+from uuid import UUID
 
 import numpy as np
 
@@ -26,7 +27,9 @@ from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.query.cells import load
-from fluvial.sinks.rows import group_keys, rows_as_bytes, string_list_cells
+from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
+from fluvial.sinks.bulk.schema import TableSchema
+from fluvial.sinks.rows import InsertPlan, RowTimestamps, group_keys, row_batches, rows_as_bytes, string_list_cells
 from fluvial.stream_apps.warm_up import compile_all
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.record_batches import null_value_longs
@@ -119,3 +122,9 @@ def _run_copier(catalog: Catalog) -> None:
 def _run_sink() -> None:
     cells = string_list_cells(StringLists(np.array([0, 1], np.int64), repeat_text("a", 1)))
     group_keys(rows_as_bytes(b"", [cells], np.zeros(1, np.int64)))
+    plan = InsertPlan("sample", "sample", b"", (("id", "text"),), ("id",), (), bucket=None, expires=False)
+    zero = np.zeros(1, np.int64)
+    batches = row_batches(
+        plan, {"id": repeat_text("a", 1)}, zero, RowTimestamps(zero, None), now_ms=0, rows_per_batch=1
+    )
+    convert_rows(batches, TableSchema(plan, UUID(int=0), frozenset(), ()), TimeBase(0, 0))

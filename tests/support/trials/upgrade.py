@@ -57,7 +57,8 @@ class UpgradeTrial(ConvergenceTrial):
         """Its events are in order and have no duplicates, because version 0.1 neither repairs nor has identities in site_day."""
         rules = self.folder / "rules.py"
         rules.write_text(RULES_OF_0_1 if self._is_version_0_1 else RULES)
-        settings = configured(self.settings, worker={"declarations": str(rules)})
+        # The old version does not know the setting of bulk loads.
+        settings = configured(self.settings, worker={"declarations": str(rules)}, cassandra={"bulk_load": False})
         # Importing this version has told numba where its own kernels are.
         variables = {name: value for name, value in environment(settings).items() if "NUMBA_CACHE" not in name}
         subprocess.run([self._old_program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)

@@ -1,0 +1,82 @@
+"""Decide when rows are streamed, and stream them.
+
+Rows count as stored only if all replicas have them, and the ring was the same before and after. Otherwise the sink writes
+them with CQL. That is harmless for the replicas that have them, because the write timestamps are the same.
+"""
+
+import asyncio
+import logging
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from fluvial.cassandra import DRIVER_ERRORS
+from fluvial.sinks.bulk.ring import read_ring
+from fluvial.sinks.bulk.schema import NotLoadedError, read_schema
+from fluvial.sinks.bulk.sstable import build_sstable
+from fluvial.sinks.bulk.streaming import stream_sstable
+from fluvial.sinks.rows import InsertPlan, RowBatches
+
+log = logging.getLogger(__name__)
+
+# Each stream becomes an SSTable, which slows reads until it is compacted. So small ones are only for the occasional burst,
+# such as the end of a backfill: at most `SMALL_STREAMS` in `SMALL_STREAM_SECONDS`. Rows are counted per node.
+SMALL_STREAM_ROWS = 2_000
+LARGE_STREAM_ROWS = 50_000
+SMALL_STREAMS = 16
+SMALL_STREAM_SECONDS = 120.0
+# For so long after a failure, CQL is used without another attempt.
+PAUSE_SECONDS = 60.0
+
+
+class BulkLoader:
+    """Streams the rows of one table. Use it in one event loop."""
+
+    def __init__(self, session: Any, plan: InsertPlan, timeout_seconds: float, clock: Callable[[], float]) -> None:
+        self._session = session
+        self._plan = plan
+        self._timeout_seconds = timeout_seconds
+        self._clock = clock
+        self._share_of_node = 1.0
+        self._stream_times = deque([-math.inf] * SMALL_STREAMS, SMALL_STREAMS)
+        self._paused_until = -math.inf
+        self._logged_reason = ""
+
+    def accepts(self, rows: int) -> bool:
+        """Return whether that many rows should be streamed now."""
+        now = self._clock()
+        allows_small = now >= self._stream_times[0] + SMALL_STREAM_SECONDS
+        least_rows = SMALL_STREAM_ROWS if allows_small else LARGE_STREAM_ROWS
+        return now >= self._paused_until and rows * self._share_of_node >= least_rows
+
+    async def try_load(self, slices: Sequence[RowBatches], now_ms: int) -> bool:
+        """Return whether the rows are now stored by all of their replicas. Their times to live count from ``now_ms``."""
+        if not self.accepts(sum(batches.rows for batches in slices)):
+            return False
+        self._stream_times.append(self._clock())
+        try:
+            await self._load([batches for batches in slices if batches.rows], now_ms)
+        except (NotLoadedError, *DRIVER_ERRORS) as error:
+            self._paused_until = self._clock() + PAUSE_SECONDS
+            if str(error) != self._logged_reason:
+                self._logged_reason = str(error)
+                log.warning("the backlog of %s is written with CQL, which is slower: %s", self._plan.name, error)
+            return False
+        self._logged_reason = ""
+        return True
+
+    async def _load(self, slices: Sequence[RowBatches], now_ms: int) -> None:
+        ring = await asyncio.to_thread(read_ring, self._session, self._plan.keyspace)
+        self._share_of_node = ring.share_of_node
+        schema = await asyncio.to_thread(read_schema, self._session, self._plan)
+        sstable = await asyncio.to_thread(build_sstable, slices, schema, now_ms)
+        streams = [
+            stream_sstable(node, schema.id, sstable.select(is_replica), self._timeout_seconds)
+            for node, is_replica in ring.assign(sstable.tokens).items()
+        ]
+        for error in await asyncio.gather(*streams, return_exceptions=True):
+            if error is not None:
+                raise error
+        if await asyncio.to_thread(read_ring, self._session, self._plan.keyspace) != ring:
+            raise NotLoadedError("the ring has changed")

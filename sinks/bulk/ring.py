@@ -1,0 +1,86 @@
+"""Which nodes need which partitions. A stream has no coordinator, so the sink sends each row to all of its replicas."""
+
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+from cassandra.metadata import Murmur3Token
+
+from fluvial.cassandra import prepare_cached
+from fluvial.columnar.records import I64, Mask
+from fluvial.sinks.bulk.schema import NotLoadedError
+
+# The protocol is internal to Cassandra, so only tested releases get streams.
+RELEASES = ("4.1.", "5.0.")
+# Gossip remembers such nodes for three days.
+_FORMER_NODE = ("LEFT", "removed")
+_SELECT_GOSSIP = "SELECT address, port, host_id, status_with_port, release_version FROM system_views.gossip_info"
+
+
+class Node(NamedTuple):
+    """The address and the storage port at which other nodes reach a node."""
+
+    address: str
+    port: int
+
+    def __str__(self) -> str:
+        return f"{self.address} port {self.port}"
+
+
+@dataclass(frozen=True, slots=True)
+class Ring:
+    """The token ranges of a keyspace: range i ends at ``last_tokens[i]``, and the first one wraps around."""
+
+    last_tokens: tuple[int, ...]
+    replicas: tuple[frozenset[Node], ...]
+
+    @property
+    def nodes(self) -> frozenset[Node]:
+        """The nodes that have any range."""
+        return frozenset().union(*self.replicas)
+
+    @property
+    def share_of_node(self) -> float:
+        """The fraction of all rows that an average node has."""
+        return len(self.replicas[0]) / len(self.nodes)
+
+    def assign(self, tokens: I64) -> dict[Node, Mask]:
+        """Return the nodes that are a replica of some of the tokens, and of which."""
+        ranges = np.searchsorted(self.last_tokens, tokens) % len(self.last_tokens)
+        masks = {node: np.array([node in replicas for replicas in self.replicas])[ranges] for node in self.nodes}
+        return {node: mask for node, mask in masks.items() if mask.any()}
+
+
+def read_ring(session: Any, keyspace: str) -> Ring:
+    """Return the ring, if it is complete and is not changing. Blocking.
+
+    A coordinator also writes to nodes that are about to take over a range. The driver does not know those; gossip does.
+
+    Raises:
+        NotLoadedError: a node is down, joins, leaves or moves; or the cluster cannot take streams.
+        DRIVER_ERRORS: Cassandra does not answer, or the role may not read the gossip.
+    """
+    node_by_id = {}
+    for gossip in session.execute(prepare_cached(session, _SELECT_GOSSIP)):
+        node = Node(gossip.address, gossip.port)
+        status = (gossip.status_with_port or "unknown").partition(",")[0]
+        if status in _FORMER_NODE:
+            continue
+        if status != "NORMAL":
+            raise NotLoadedError(f"{node} has the status {status}")
+        if not str(gossip.release_version).startswith(RELEASES):
+            raise NotLoadedError(f"{node} runs Cassandra {gossip.release_version}")
+        node_by_id[gossip.host_id] = node
+    token_map = session.cluster.metadata.token_map
+    if token_map is None or token_map.token_class is not Murmur3Token:
+        raise NotLoadedError("the cluster does not use Murmur3Partitioner")
+    hosts = set(token_map.token_to_host_owner.values())
+    if {str(host.host_id) for host in hosts} != set(node_by_id) or any(host.is_up is False for host in hosts):
+        raise NotLoadedError("a node is down, or has just joined or left")
+    replicas = tuple(
+        frozenset(node_by_id[str(host.host_id)] for host in token_map.get_replicas(keyspace, token))
+        for token in token_map.ring
+    )
+    if not all(replicas):
+        raise NotLoadedError(f"the replicas of keyspace {keyspace} are not known")
+    return Ring(tuple(token.value for token in token_map.ring), replicas)

@@ -1,0 +1,154 @@
+"""Rows in the order of an SSTable's data file, and the header that describes them.
+
+The node builds the index, the Bloom filter and the statistics. It relies on the sender for the order of the rows in a
+partition, and for valid keys.
+"""
+
+import struct
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from cassandra.marshal import uvint_pack
+from cassandra.metadata import Murmur3Token
+
+from fluvial.columnar.arrow_columns import mask_of, spans_to_arrow
+from fluvial.columnar.records import I64, Mask, Spans
+from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
+from fluvial.sinks.bulk.schema import ORDERED_AS, NotLoadedError, TableSchema
+from fluvial.sinks.rows import MAX_KEY_BYTES, RowBatches, composite_keys
+from fluvial.sinks.tables import LAST_EXPIRY_MS
+
+VERSION = "nb"
+FORMAT = "big"
+
+# The header's times count from 22 September 2015.
+_HEADER_EPOCH_SECONDS = 1_442_880_000
+_NOT_DELETED = struct.pack(">iq", 2**31 - 1, -(2**63))
+_END_OF_PARTITION = b"\x01"
+_PIECES_PER_READ = 4096
+
+
+@dataclass(frozen=True, slots=True)
+class SSTable:
+    """A data file that is ``pieces`` in the given ``order``.
+
+    Partition i has the token ``tokens[i]`` and ``piece_counts[i]`` pieces: its key, its rows and its end.
+    """
+
+    header: bytes
+    tokens: I64
+    piece_counts: I64
+    pieces: pa.LargeBinaryArray
+    order: I64
+
+    def select(self, is_selected: Mask) -> "SSTable":
+        """Return the file with only some of the partitions."""
+        order = self.order[np.repeat(is_selected, self.piece_counts)]
+        return SSTable(self.header, self.tokens[is_selected], self.piece_counts[is_selected], self.pieces, order)
+
+    def count_bytes(self) -> int:
+        """Return the size of the file."""
+        return int(pc.binary_length(self.pieces).to_numpy()[self.order].sum())
+
+    def read(self) -> Iterator[memoryview]:
+        """Yield the bytes of the file."""
+        for first in range(0, len(self.order), _PIECES_PER_READ):
+            pieces = self.pieces.take(self.order[first : first + _PIECES_PER_READ])
+            yield memoryview(pieces.buffers()[2])[: pieces.total_values_length]
+
+
+def build_sstable(slices: Sequence[RowBatches], schema: TableSchema, now_ms: int) -> SSTable:
+    """Return the newest row of each primary key. The slices are not empty, and their times to live count from ``now_ms``.
+
+    Raises:
+        NotLoadedError: CQL might reject one of the rows, or the format cannot express it.
+    """
+    for batches in slices:
+        if np.diff(batches.starts).max() > MAX_KEY_BYTES:
+            raise NotLoadedError("a row is larger than 64 KiB")
+        if batches.ttl is not None and now_ms + 1000 * int(batches.ttl.max()) > LAST_EXPIRY_MS:
+            raise NotLoadedError("a row expires after 2038-01-19")
+    base = TimeBase(min(int(batches.written.min()) for batches in slices), now_ms // 1000)
+    rows = pa.concat_tables(_convert_slice(batches, schema, base) for batches in slices)
+
+    keys = rows["key"].combine_chunks().dictionary_encode()
+    partitions = sorted(
+        (Murmur3Token.hash_fn(key), key, number) for number, key in enumerate(keys.dictionary.to_pylist())
+    )
+    if not all(key for _, key, _ in partitions):
+        raise NotLoadedError("a partition key is empty")
+    partition_of_row = np.argsort([number for _, _, number in partitions])[keys.indices.to_numpy()]
+    row_order = _sort_newest(rows.drop_columns(["key", "row"]), partition_of_row, schema)
+
+    # The pieces are all rows, then the start of each partition, then the end of any.
+    frames = [len(key).to_bytes(2) + key + _NOT_DELETED for _, key, _ in partitions]
+    pieces = pa.concat_arrays([*rows["row"].chunks, pa.array([*frames, _END_OF_PARTITION], pa.large_binary())])
+    sorted_partitions = partition_of_row[row_order]
+    piece_counts = np.bincount(sorted_partitions) + 2
+    order = np.full(piece_counts.sum(), len(pieces) - 1)
+    order[np.cumsum(piece_counts) - piece_counts] = len(rows) + np.arange(len(partitions))
+    order[np.arange(len(row_order)) + 2 * sorted_partitions + 1] = row_order
+    tokens = np.array([token for token, _, _ in partitions], np.int64)
+    return SSTable(_encode_header(schema, base), tokens, piece_counts, pieces, order)
+
+
+def _convert_slice(batches: RowBatches, schema: TableSchema, base: TimeBase) -> pa.Table:
+    """Return the rows with what they are sorted by. Clustering columns are named by their position."""
+    rows, cells = convert_rows(batches, schema, base)
+
+    def join_cells(names: Sequence[str]) -> Spans:
+        return composite_keys([cells[name] for name in names], np.arange(batches.rows))
+
+    columns = {
+        "row": spans_to_arrow(rows, pa.large_binary()),
+        "key": spans_to_arrow(join_cells(schema.plan.partition_key), pa.large_binary()),
+        "written": pa.array(batches.written),
+    }
+    types = dict(schema.plan.columns)
+    for position, name in enumerate(schema.plan.clustering):
+        values = join_cells([name])
+        if dtype := ORDERED_AS[types[name]]:
+            columns[str(position)] = pa.array(values.buffer.view(dtype).astype(np.int64))
+        else:
+            columns[str(position)] = spans_to_arrow(values, pa.large_binary())
+    return pa.table(columns)
+
+
+def _sort_newest(rows: pa.Table, partition_of_row: I64, schema: TableSchema) -> I64:
+    """Return the numbers of the rows in Cassandra's order, without those that another one replaces."""
+    rows = rows.combine_chunks().append_column("partition", pa.array(partition_of_row))
+    primary_key = {"partition": "ascending"}
+    for position, name in enumerate(schema.plan.clustering):
+        primary_key[str(position)] = "descending" if name in schema.descending else "ascending"
+    order: I64 = pc.sort_indices(rows, [*primary_key.items(), ("written", "ascending")]).to_numpy().astype(np.int64)
+    is_replaced = np.ones(len(order) - 1, np.bool_)
+    for name in primary_key:
+        values = rows[name].chunk(0).take(order)
+        is_replaced &= mask_of(pc.equal(values[:-1], values[1:]))
+    return order[np.append(~is_replaced, True)]
+
+
+def _encode_header(schema: TableSchema, base: TimeBase) -> bytes:
+    """Return Cassandra's SerializationHeader: the bases of times, and the types of the keys and of the columns."""
+    key_types = [schema.stored_type(name).name for name in schema.plan.partition_key]
+    fields = [
+        uvint_pack((base.timestamp - _HEADER_EPOCH_SECONDS * 1_000_000) % 2**64),
+        uvint_pack((base.now_seconds - _HEADER_EPOCH_SECONDS) % 2**64),
+        uvint_pack(0),  # the base of times to live
+        _encode_text(key_types[0] if len(key_types) == 1 else f"CompositeType({','.join(key_types)})"),
+        uvint_pack(len(schema.plan.clustering)),
+    ]
+    for name in schema.plan.clustering:
+        type_name = schema.stored_type(name).name
+        fields.append(_encode_text(f"ReversedType({type_name})" if name in schema.descending else type_name))
+    fields.append(uvint_pack(0))  # static columns
+    fields.append(uvint_pack(len(schema.regular)))
+    fields.extend(_encode_text(name) + _encode_text(schema.stored_type(name).name) for name in schema.regular)
+    return b"".join(fields)
+
+
+def _encode_text(text: str) -> bytes:
+    return bytes(uvint_pack(len(text.encode()))) + text.encode()

@@ -1,0 +1,118 @@
+"""Streamed rows equal those written with CQL, and whatever cannot be streamed safely is left to CQL."""
+
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+from cassandra.query import SimpleStatement
+
+from fluvial.cassandra import connected
+from fluvial.cluster import ClusterSpec
+from fluvial.columnar.columns import spans_from_strings
+from fluvial.sinks.writer import CassandraWriter
+from fluvial.verify.oracle.comparison import NODE_LOCAL
+from support.bulk_loads import ROWS, create_random_table
+from support.servers import own_cluster, unique_keyspace
+
+pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore:Failed creating named tuple")]
+
+
+def yield_table_factory(cassandra, replicas=1):
+    keyspace = unique_keyspace("bulk")
+    with connected(cassandra.model_copy(update={"keyspace": keyspace}), "write") as session:
+        replication = {"class": "NetworkTopologyStrategy", "replication_factor": replicas}
+        session.execute(f"CREATE KEYSPACE {keyspace} WITH replication = {replication}", timeout=60)
+        yield lambda seed, **options: create_random_table(session, keyspace, seed, **options)
+        session.execute(f"DROP KEYSPACE {keyspace}", timeout=60)
+
+
+@pytest.fixture(scope="module", params=["5.0", pytest.param("4.1", marks=pytest.mark.extended)])
+def create_table(request, tmp_path_factory):
+    if request.param == "5.0":
+        yield from yield_table_factory(request.getfixturevalue("cassandra"))
+        return
+    spec = ClusterSpec(brokers=0, registry=False, ports="any", node_heap_mb=512, cassandra=request.param)
+    with own_cluster(tmp_path_factory.mktemp("older"), spec) as cluster:
+        yield from yield_table_factory(cluster.settings.cassandra)
+
+
+async def write_with_cql(table):
+    for batches in table.encode():
+        await CassandraWriter(table.session).write(batches)
+
+
+@pytest.mark.parametrize("seed", range(7))
+async def test_streamed_rows_equal_written_ones(create_table, seed):
+    options = {"retention_days": seed % 2, "replaces": seed % 3 != 2}
+    streamed = create_table(seed, **options)
+    written = create_table(seed, **options)
+    assert await streamed.load()
+    await write_with_cql(written)
+    assert streamed.read() == written.read()
+    lifetimes = {seconds for value, seconds in streamed.read('"v 0", ttl("v 0")') if value is not None}
+    assert lifetimes
+    assert lifetimes <= (set(range(86_000, 86_401)) if options["retention_days"] else {None})
+
+
+@pytest.mark.parametrize("replaces", [True, False])
+async def test_streamed_rows_merge_with_stored_ones_by_their_timestamps(create_table, replaces):
+    streamed = create_table(1, replaces=replaces)
+    written = create_table(1, replaces=replaces)
+    for table in (streamed, written):
+        columns = table.columns | {"V 10": spans_from_strings(["stored"] * ROWS)}
+        timestamps = replace(table.timestamps, written=table.timestamps.written[::-1] + ROWS)
+        await write_with_cql(replace(table, columns=columns, timestamps=timestamps))
+    assert await streamed.load()
+    await write_with_cql(written)
+    assert streamed.read() == written.read()
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        ("ALTER TABLE {} ADD added int", "the table has changed"),
+        ("DROP TABLE {}", "the table has changed"),
+        ("ALTER TABLE {} WITH default_time_to_live = 60", "default time to live"),
+    ],
+)
+async def test_altered_table_is_left_to_cql(create_table, caplog, change, reason):
+    table = create_table(0)
+    table.execute(change)
+    assert not await table.load()
+    assert reason in caplog.text
+
+
+@pytest.mark.parametrize(("key_bytes", "reason"), [(0, "a partition key is empty"), (70_000, "larger than 64 KiB")])
+async def test_rows_that_cql_might_reject_are_left_to_it(create_table, caplog, key_bytes, reason):
+    table = create_table(0)
+    table.columns["key"] = spans_from_strings(["k" * key_bytes, *table.columns["key"].tolist()[1:]])
+    assert not await table.load()
+    assert reason in caplog.text
+    assert table.read() == []
+
+
+async def test_expiry_beyond_the_format_is_left_to_cql(create_table, caplog):
+    assert not await create_table(0, retention_days=19 * 365).load()
+    assert "2038" in caplog.text
+
+
+@pytest.mark.extended
+async def test_each_replica_stores_its_rows_and_a_missing_one_is_noticed(three_nodes):
+    def read_each_node(table):
+        statement = SimpleStatement(f"SELECT key FROM {table.plan.keyspace}.{table.plan.name}")
+        statement.consistency_level = NODE_LOCAL
+        hosts = sorted(table.session.cluster.metadata.all_hosts())
+        return [list(table.session.execute(statement, host=host)) for host in hosts]
+
+    factories = yield_table_factory(three_nodes.settings.cassandra, replicas=2)
+    with closing(factories):
+        create_table = next(factories)
+        streamed = create_table(0)
+        written = create_table(0)
+        assert await streamed.load()
+        await write_with_cql(written)
+        keys_of_nodes = read_each_node(streamed)
+        assert keys_of_nodes == read_each_node(written)
+        assert sum(map(len, keys_of_nodes)) == 2 * len(written.read())
+        three_nodes.kill("cassandra-3")
+        assert not await streamed.load()
