@@ -56,6 +56,7 @@ def test_tls_verifies_the_broker_certificate() -> None:
 def test_sasl_sets_the_user_and_the_mechanism() -> None:
     assert librdkafka_config(SASL) | {"bootstrap.servers": ""} == {
         "allow.auto.create.topics": False,
+        "reconnect.backoff.ms": 20,
         "bootstrap.servers": "",
         "security.protocol": "SASL_SSL",
         "sasl.mechanism": "SCRAM-SHA-512",
