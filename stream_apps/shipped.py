@@ -1,4 +1,4 @@
-"""The shipped pipelines; docs/your-own-events.md shows how to declare others."""
+"""The shipped pipelines; docs/pipelines.md shows how to declare others."""
 
 from fluvial.aggregates import Distinct, Last, Max, Sum, Surprise, Top
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS

@@ -19,7 +19,7 @@ HEAD = f"""{NOTE}
 # Python API
 
 Everything is imported from `fluvial`, unless its name has another module. Guides: [library](../library.md),
-[declarations](../declarations.md), [aggregates](../aggregates.md), [devices](../devices.md).
+[pipelines](../pipelines.md), [devices](../devices.md).
 """
 # By the module that exports the names. Those of other modules are declarations.
 SECTIONS = {

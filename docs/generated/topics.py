@@ -27,7 +27,7 @@ bytes, the datum); producers can also put the id or GUID into the header `__valu
 """
 TOPICS = """
 A duplicate has the same value in the first identity field that is not null. *+ time* means that the event time must be equal,
-too. [Declarations](../declarations.md#pipelines) explains all fields.
+too. The [Python API](python.md#pipeline) explains all fields.
 
 ## Topics
 
@@ -46,12 +46,12 @@ MORE_TOPICS = """| `<topic>.late` | late events of an event or rekeyed topic | `
 | `fluvial.erased-records` | offsets of [erased records](../security.md#erase-a-person-or-sensor); compacted | none: JSON |
 
 The record key of an event topic is one text field (`sensor_id`, `author_id`).
-[Late events and dead letters](../late-events-and-dead-letters.md) keep the key of the source record. Keys of rekeyed and
+[Late events and dead letters](../corrections.md#dead-letters) keep the key of the source record. Keys of rekeyed and
 result topics consist of the key fields.
 
 **Ticks** are records with a null value and the header `fluvial-tick`: an instant in epoch milliseconds as decimal text. In
 rekeyed topics the header `fluvial-upstream` names the partition that sent it. They advance
-[event time](../declarations.md#time-and-lateness). A tick of the year 1 with an empty key has no effect on results; imports and
+[event time](../pipelines.md#time-and-lateness). A tick of the year 1 with an empty key has no effect on results; imports and
 tickers publish it to read Kafka's clock.
 
 ## Avro records

@@ -253,6 +253,6 @@ def load_mappings(path: Path | None, time_zone: str | None = None) -> dict[str, 
             where = ".".join(map(str, (name, *first["loc"])))
             raise SettingsError(
                 f"gateway.mqtt_mappings: {where}: {first['msg'].removeprefix('Value error, ')}",
-                hint="docs/mqtt.md describes the keys of a mapping",
+                hint="docs/reference/gateway.md describes the keys of a mapping",
             ) from None
     return found

@@ -55,7 +55,7 @@ ID_WORDS = frozenset({"id", "uuid", "key", "no", "code", "sku", "zip", "version"
 _MEASURE_WORDS = frozenset({"amount", "price", "total", "value", "cost", "weight", "temperature", "temp", "rate"})
 CHANGES_NOTE = (
     "in change data, a sum over the records adds up every version of a row, also of deleted rows. So this pipeline only "
-    "counts changes. For current totals, declare a table with a PRIMARY KEY: docs/change-data.md"
+    "counts changes. For current totals, declare a table with a PRIMARY KEY: docs/external-topics.md"
 )
 UNTYPED_NOTE = (
     "these records may not name their logical types: a DATETIME column then looks like a time in UTC, a DATE like a "

@@ -2,7 +2,7 @@
 
     python tests/faults/measure_ring.py [--nodes 4] [--keys 100000]
 
-Prints the table of docs/benchmarks.md. Takes about two minutes and 1.2 GB per node.
+Prints the table of README.md in this folder. Takes about two minutes and 1.2 GB per node.
 """
 
 import argparse

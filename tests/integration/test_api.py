@@ -43,7 +43,7 @@ END = datetime.now(UTC).replace(hour=0, minute=0, second=0, microsecond=0)
 STARTS = [END - timedelta(minutes=2 * (i + 1)) for i in range(3 * 720)]
 SENSORS = ("s,1", "s2")
 # Data for the commands in docs/queries.md.
-PAGE = Path(__file__).parents[2] / "docs" / "queries.md"
+PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("queries.md", "reference/results.md")]
 NOON_MS = int(datetime(2026, 3, 1, 12, tzinfo=UTC).timestamp() * 1000)
 PAGE_ROWS = [(s, NOON_MS + 60_000 * i, 17.5, 0, 2 * i + 1) for s in ("sensor-0007", "sensor-0008") for i in range(60)]
 
@@ -251,7 +251,9 @@ def test_api_with_keys_shuts_down_on_sigterm(environment: dict[str, str], tmp_pa
 @pytest.mark.skipif(shutil.which("curl") is None, reason="the commands use curl")
 def test_commands_in_the_docs(environment: dict[str, str], tmp_path: Path) -> None:
     with ApiProcess(environment, tmp_path) as api:
-        commands = [step for step in steps(PAGE) if isinstance(step, Command) and step.line.startswith("curl")]
+        commands = [
+            step for page in PAGES for step in steps(page) if isinstance(step, Command) and step.line.startswith("curl")
+        ]
         assert len(commands) == 4
         for command in commands:
             command.run(tmp_path, environment | {"API": api.url})

@@ -1,4 +1,4 @@
-"""The commands of the README and the first tutorial, run in an empty folder, and their output."""
+"""The commands of the first tutorial, run in an empty folder with servers of its own, and their output."""
 
 import os
 import subprocess
@@ -7,13 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from support.markdown import Command, File, printed_by, steps
+from support.markdown import File, printed_by, steps
 
-ROOT = Path(__file__).parents[2]
-PAGES = (*ROOT.glob("docs/**/first-steps.md"), ROOT / "README.md")
-
-# The pages share their servers and events, so these commands only run for the first page that has them.
-SHARED = ("fluvial up", "fluvial down", "fluvial simulate ")
+PAGE = Path(__file__).parents[2] / "docs" / "getting-started.md"
 
 pytestmark = [pytest.mark.extended, pytest.mark.integration]
 
@@ -30,24 +26,15 @@ def test_commands_print_the_documented_output(tmp_path: Path) -> None:
         "LINES": "24",
         "FLUVIAL_LOG_FORMAT": "text",
     }
-    commands = [(page, step) for page in PAGES for step in steps(page) if isinstance(step, Command)]
-    for file in (step for page in PAGES for step in steps(page) if isinstance(step, File)):
-        file.write(tmp_path)
-    outputs: dict[tuple[Path, str], str] = {}
+    subcommands = []
     try:
-        for page, command in sorted(commands, key=lambda x: x[1].line == "fluvial down"):
-            line, _, rest = command.line.partition(" | ")
-            earlier = [
-                text
-                for (other, run), text in outputs.items()
-                if other != page and run == line and line.startswith(SHARED)
-            ]
-            text = earlier[0] if earlier else printed_by(line, tmp_path, environment)
-            outputs.setdefault((page, line), text)
-            command.check(printed_by(rest, tmp_path, environment, text) if rest else text)
+        for step in steps(PAGE):
+            if isinstance(step, File):
+                step.write(tmp_path)
+            else:
+                step.check(printed_by(step.line, tmp_path, environment))
+                subcommands.append(step.line.split()[1])
     finally:
         subprocess.run(["fluvial", "down", "--delete"], cwd=tmp_path, env=environment, check=True, timeout=120)
-    for page in PAGES:
-        subcommands = [line.split()[1] for other, line in outputs if other == page and line.startswith("fluvial ")]
-        assert subcommands[0] == "up"
-        assert {"query", "sql"} & set(subcommands)
+    assert subcommands[0] == "up"
+    assert "sql" in subcommands

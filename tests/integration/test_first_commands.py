@@ -14,6 +14,7 @@ from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
+from support.markdown import File, steps
 from support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]
@@ -37,6 +38,17 @@ def commands(settings: Settings, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 
 def read_value(commands: Commands, statement: str) -> str:
     return commands.run("sql", statement, "--format=csv").out.split()[-1]
+
+
+def test_readme_has_rows_after_three_commands(commands: Commands) -> None:
+    subcommands = []
+    for step in steps(Path(__file__).parents[2] / "README.md"):
+        if isinstance(step, File):
+            step.write(commands.folder)
+        else:
+            step.run(commands.folder, commands.environment)
+            subcommands.append(step.line.split()[1])
+    assert subcommands == ["up", "import", "sql"]
 
 
 def test_file_is_shown_and_follows_an_edit_and_further_events(commands: Commands, settings: Settings) -> None:

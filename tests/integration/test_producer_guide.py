@@ -1,4 +1,4 @@
-"""The program, the bytes and the partitions of docs/producers.md."""
+"""The program, the bytes and the partitions of docs/reference/records.md."""
 
 import io
 import json
@@ -21,7 +21,7 @@ from support.markdown import File, steps
 from support.waiting import until
 
 ROOT = Path(__file__).parents[2]
-PAGE = ROOT / "docs" / "producers.md"
+PAGE = ROOT / "docs" / "reference" / "records.md"
 TEXT = PAGE.read_text(encoding="utf-8")
 KEYS = {
     key: tuple(map(int, rest)) for key, *rest in re.findall(r"^\| `(.+)` \| (\d+) \| (\d+) \| (\d+) \|$", TEXT, re.M)

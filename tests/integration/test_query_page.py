@@ -1,4 +1,4 @@
-"""The commands and programs in docs/queries.md and docs/sql.md work as shown, with a real Cassandra."""
+"""The commands and programs in docs/queries.md and its reference work as shown, with a real Cassandra."""
 
 import asyncio
 import os
@@ -25,7 +25,7 @@ from support.commands import Commands
 from support.markdown import File, steps
 from support.running_sink import minute_columns, shipped_tables
 
-PAGE = Path(__file__).parents[2] / "docs" / "queries.md"
+PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("queries.md", "reference/results.md")]
 NOON = int(datetime(2026, 3, 1, 12, tzinfo=UTC).timestamp() * 1000)
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000
 SENSORS = [f"sensor-{i:04}" for i in range(10)]
@@ -85,29 +85,21 @@ def environment(tables: CassandraSettings) -> dict[str, str]:
 
 
 def test_commands_in_the_docs(environment: dict[str, str], tmp_path: Path) -> None:
-    commands = []
-    for step in steps(PAGE):
+    commands = Commands(environment, tmp_path)
+    lines = []
+    for step in (step for page in PAGES for step in steps(page)):
         if isinstance(step, File):
             step.write(tmp_path)
-        elif not step.line.startswith("curl"):  # the API is tested in test_api.py
-            step.run(tmp_path, environment)
-            commands.append(step.line)
-    assert commands[-1] == "python ask.py"
-    assert (tmp_path / "hour.png").read_bytes()[:4] == b"\x89PNG"
-
-
-def test_statements_in_the_docs(environment: dict[str, str], tmp_path: Path) -> None:
-    commands, statements = Commands(environment, tmp_path), 0
-    for step in steps(PAGE.with_name("sql.md")):
-        if isinstance(step, File):
-            step.write(tmp_path)
-        elif step.line.startswith("fluvial"):
+            continue
+        lines.append(step.line)
+        if step.line.startswith("fluvial sql"):
             printed = commands.run(*shlex.split(step.line)[1:], code=step.output.startswith("Error"))
             step.check(printed.out or printed.err)
-            statements += 1
-        elif step.line.startswith("python"):
+        elif not step.line.startswith("curl"):  # the API is tested in test_api.py
             step.run(tmp_path, environment)
-    assert statements == 4
+    assert sum(line.startswith("fluvial sql") for line in lines) == 4
+    assert {"python top.py", "python ask.py"} <= set(lines)
+    assert (tmp_path / "hour.png").read_bytes()[:4] == b"\x89PNG"
 
 
 def test_rebuilt_catalogue_has_all_keys_and_hours(tables: CassandraSettings) -> None:

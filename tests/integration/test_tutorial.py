@@ -1,4 +1,4 @@
-"""The tutorial in docs/your-own-events.md works as shown on real servers: files, commands and their output."""
+"""The tutorial in docs/pipelines.md works as shown on real servers: files, commands and their output."""
 
 import os
 import sys
@@ -13,7 +13,7 @@ from fluvial.transport.connection import librdkafka_config
 from support.markdown import File, steps
 from support.servers import drop_keyspace, unique_keyspace
 
-PAGE = Path(__file__).parents[2] / "docs" / "your-own-events.md"
+PAGE = Path(__file__).parents[2] / "docs" / "pipelines.md"
 TOPICS = ("shop.orders", "fluvial.store_hour")
 
 pytestmark = pytest.mark.integration

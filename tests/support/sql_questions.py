@@ -1,4 +1,4 @@
-"""The questions of docs/sql-questions.md, answered from the raw events of the examples, without anything of fluvial."""
+"""The questions of examples/questions.md, answered from the raw events of the examples, without anything of fluvial."""
 
 import shlex
 from contextlib import chdir
@@ -14,7 +14,7 @@ from fluvial.sql import Options, connect
 from support.commands import Commands
 from support.markdown import steps
 
-PAGE = Path(__file__).parents[2] / "docs/sql-questions.md"
+PAGE = Path(__file__).parents[2] / "examples/questions.md"
 
 _EVENTS = "SELECT DISTINCT * REPLACE (event_time::TIMESTAMPTZ AS event_time), date_trunc('hour', event_time::TIMESTAMPTZ) AS hour"
 _SCORES = """CASE regexp_replace(text, ' #.*', '') WHEN 'I love this' THEN 1 WHEN 'What a great day' THEN 1

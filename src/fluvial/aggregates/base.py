@@ -1,4 +1,4 @@
-"""The interface of aggregates, for the built-in ones and for those of users (docs/aggregates.md)."""
+"""The interface of aggregates, for the built-in ones and for those of users (docs/reference/pipelines.md)."""
 
 import dataclasses
 import inspect
@@ -194,7 +194,7 @@ class Aggregate(metaclass=CheckedArguments):
         return {name: ["null", avro] if self.is_nullable else avro}
 
     def _check_class(self) -> None:
-        hint = "see docs/aggregates.md"
+        hint = "see docs/reference/pipelines.md"
         known = {declared.name for declared in dataclasses.fields(self)}
         for name, annotation in inspect.get_annotations(type(self)).items():
             if name not in known and name not in dir(Aggregate) and "ClassVar" not in str(annotation) and name != "_":
@@ -231,7 +231,7 @@ class Aggregate(metaclass=CheckedArguments):
     def _check_methods(self) -> None:
         for method in ("add", "result"):
             if not callable(getattr(self, method, None)):
-                self.refuse(f"the method {method} is missing", hint="see docs/aggregates.md")
+                self.refuse(f"the method {method} is missing", hint="see docs/reference/pipelines.md")
         arguments = ["state", *self._extra_arguments, "time"]
         arguments += [name for name, kind in self.inputs.items() if kind is not FieldPresence]
         if len(inspect.signature(self.add).parameters) != len(arguments):
@@ -284,7 +284,8 @@ class OrderedAggregate(Aggregate):
             self.refuse(
                 "an ordered aggregate reads one number, as a float, and keeps numbers",
                 hint="encode its inputs in one Computed number, or use lag() in `fluvial sql` "
-                "(docs/aggregates.md#events-in-order). Aggregate is no substitute: it gets events in the order of their arrival",
+                "(docs/reference/pipelines.md#events-in-order). Aggregate is no substitute: "
+                "it gets events in the order of their arrival",
             )
 
 

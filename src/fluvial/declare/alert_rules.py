@@ -22,7 +22,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_DAYS = 366
 _COUNTS_ROWS = (
     "raise_after and clear_after are numbers of rows, however far apart these are. For a condition that lasts some time, "
-    "set a Threshold on an aggregate that measures it (docs/aggregates.md#events-in-order)"
+    "set a Threshold on an aggregate that measures it (docs/reference/pipelines.md#events-in-order)"
 )
 
 

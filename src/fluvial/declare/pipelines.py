@@ -277,7 +277,7 @@ class Pipeline(metaclass=CheckedArguments):
         if not isinstance(self.window, Window):
             raise PipelineError(
                 f"{what}: window is {self.window!r}",
-                hint="use a window such as Tumbling(timedelta(hours=1)); for a total over all time, see docs/windows.md#totals",
+                hint="use a window such as Tumbling(timedelta(hours=1)); for a total over all time, write a view: docs/views.md",
             )
         require_type(self, ("identity_has_time",), int, "use True or False")
         require_type(self, ("top_k",), int, "give a whole number")

@@ -26,7 +26,7 @@ Times = TypeVar("Times", int, I64)
 
 _LOCAL_SHIFTS = (
     "for shifts or days that begin at a local hour, store short Tumbling windows and group them by local time in "
-    "`fluvial sql` (docs/windows.md#local-shifts)"
+    "`fluvial sql` (docs/reference/pipelines.md#local-shifts)"
 )
 
 _NO_EDGES = np.zeros(0, np.int64)

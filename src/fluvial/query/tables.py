@@ -23,7 +23,7 @@ from fluvial.query.plan import DAY_MS, NoAnswerError, QueryError, QueryTable, Ti
 # in the first and the last possible bucket. A series that has only those has its first hour after its last.
 CATALOGUED_MS = range(FIRST_MS + DAY_MS, LAST_MS + 1 - DAY_MS)
 KNOWN_PARTITIONS = 1_000
-TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/late-events-and-dead-letters.md#tombstones"
+TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/reference/operations.md#tombstones"
 # The assumed interval between the rows of a table of raw rows: one second.
 RAW_MS = 1_000
 RAW = "readings"

@@ -1,6 +1,6 @@
 """Runs a pipeline on simulated servers that fail, and compares everything that it has stored with the oracle.
 
-The oracle computes it from the log, record by record. docs/testing.md describes the invariants I1 to I8. Each violation
+The oracle computes it from the log, record by record. tests/README.md describes the invariants I1 to I8. Each violation
 is one line that begins with its invariant.
 """
 

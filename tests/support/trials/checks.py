@@ -1,6 +1,6 @@
 """Checks after a fault trial: the log, the tables and the ledger against the published records and the oracle.
 
-Each function returns its violations, one per line. docs/testing.md describes the invariants I1 to I8.
+Each function returns its violations, one per line. tests/README.md describes the invariants I1 to I8.
 """
 
 import itertools

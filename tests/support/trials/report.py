@@ -15,8 +15,8 @@ RECORD = ROOT / "build" / "faults.ndjson"
 PAGE = ROOT / "docs" / "reference" / "faults-report.md"
 HEAD = """# Fault report
 
-The latest results of the runs that [testing](../testing.md) explains. Each run checks the
-[invariants](../testing.md#invariants). Servers and clients share one machine. `make faults-report` writes this page."""
+The latest results of the runs that [testing](../../tests/README.md) explains. Each run checks the
+[invariants](../../tests/README.md#invariants). Servers and clients share one machine. `make faults-report` writes this page."""
 TRIALS_HEAD = """## Fault trials
 
 `make faults` and `make faults-of-servers`. After each trial, the log, the tables and the ledger are compared with the oracle.

@@ -1,4 +1,4 @@
-"""Upgrade a running deployment of a released version as docs/upgrading.md describes, while events keep arriving."""
+"""Upgrade a running deployment of a released version as CHANGELOG.md describes, while events keep arriving."""
 
 import random
 import re

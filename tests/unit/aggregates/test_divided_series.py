@@ -28,7 +28,7 @@ from fluvial.plan.graph import Catalog
 from support.aggregates import Rises
 from support.lookups import READINGS, declare
 
-PAGE = Path(__file__).parents[3] / "docs" / "aggregates.md"
+PAGE = Path(__file__).parents[3] / "docs" / "reference" / "pipelines.md"
 TARIFFS = Lookup("tariffs", key="sensor_id", fields={"tariff": "string"})
 DAYS = Pipeline("iot.readings", join=TARIFFS, key="sensor_id", window=Tumbling(DAY_MS), table="days")
 SHIFT = Computed("shift", "long", lambda events: events["event_time"] // (8 * HOUR_MS) % 3)

@@ -179,7 +179,7 @@ def test_documented_query_returns_corrected_rows_and_no_deleted_ones(tmp_path: P
     writer.begin(0)
     writer.write(records, np.zeros(len(records), np.bool_))
     writer.finish_file()
-    page = (Path(__file__).parents[3] / "docs" / "archive.md").read_text()
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "results.md").read_text()
     [query] = re.findall(r"```sql\n([^`]*QUALIFY final[^`]*)```", page)
     rows = duckdb.sql(query.replace("/srv/results/topic=fluvial.sensor_hour", str(tmp_path)))
     assert sorted(rows.select("sensor_id, mean").fetchall()) == [("corrected", 2.0), ("returned", 3.0)]

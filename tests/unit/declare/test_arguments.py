@@ -173,7 +173,7 @@ def test_a_sum_of_the_latest_event_gets_a_warning():
 
 
 def test_the_documented_shifts_follow_a_clock_change():
-    page = (Path(__file__).parents[3] / "docs" / "windows.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "pipelines.md").read_text(encoding="utf-8")
     statement = re.search(r"### Local shifts.*?```sql\n(.*?)```", page, re.DOTALL)[1]
     evening = datetime(2025, 10, 25, 20, tzinfo=UTC)
     hours = [{"window_start": evening + timedelta(hours=n), "count": 1} for n in range(17)]

@@ -187,7 +187,7 @@ def test_keys_with_a_prefix_can_read_a_rollup_of_their_devices():
 
 @pytest.fixture
 def guide(tmp_path):
-    page = list(steps(Path(__file__).parents[3] / "docs" / "declarations.md"))
+    page = list(steps(Path(__file__).parents[3] / "docs" / "reference" / "pipelines.md"))
     for step in page:
         if isinstance(step, File):
             step.write(tmp_path)

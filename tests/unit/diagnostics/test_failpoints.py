@@ -70,5 +70,5 @@ def test_names_match_the_places_in_the_code() -> None:
 
 
 def test_all_failpoints_are_documented() -> None:
-    page = (Path(__file__).parents[3] / "docs" / "testing.md").read_text()
+    page = (Path(__file__).parents[3] / "tests" / "README.md").read_text()
     assert set(re.findall(r"^\| `([a-z.-]+)` \|", page, re.M)) == failpoints.NAMES

@@ -13,7 +13,8 @@ from fluvial.cli import build_app
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md")])
+FOLDERS = ("docs", "docker", "examples", "tests")
+PAGES = sorted([*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (ROOT / folder).rglob("*.md"))])
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
 _CODE = re.compile(r"^```.*?^```$", re.M | re.S)
 # The reference lists former names of an option after the current one. They still work, but examples should not teach them.
@@ -76,10 +77,14 @@ def test_commands_and_options_in_the_docs_exist(page: Path) -> None:
     assert [w for w in wrong if not w.endswith("--help")] == []
 
 
-def test_index_has_all_pages() -> None:
-    index = DOCS / "index.md"
-    linked = {(DOCS / link).resolve() for link in _LINK.findall(index.read_text(encoding="utf-8"))}
-    assert [p for p in DOCS.rglob("*.md") if p != index and p.resolve() not in linked] == []
+@pytest.mark.parametrize(
+    ("folder", "index"),
+    [("docs", "README.md"), ("docs/reference", "docs/index.md"), ("docs/decisions", "docs/decisions/README.md")],
+)
+def test_index_has_all_pages(folder: str, index: str) -> None:
+    page = ROOT / index
+    linked = {(page.parent / link).resolve() for link in _LINK.findall(page.read_text(encoding="utf-8"))}
+    assert [p for p in (ROOT / folder).glob("*.md") if p != page and p.resolve() not in linked] == []
 
 
 def test_all_dependencies_have_a_reason() -> None:

@@ -11,12 +11,14 @@ from fluvial.settings import NOT_SETTINGS
 
 ROOT = Path(__file__).parents[3]
 DOCS = ROOT / "docs"
-PAGES = sorted([*DOCS.rglob("*.md"), *ROOT.glob("*.md")])
+FOLDERS = ("docs", "docker", "examples", "tests")
+PAGES = sorted([*ROOT.glob("*.md"), *(page for folder in FOLDERS for page in (ROOT / folder).rglob("*.md"))])
 SOURCES = [
     p for folder in ("src", "producers", "stream_apps", "sinks", "schemas") for p in (ROOT / folder).rglob("*.py")
 ]
 REFERENCE = {p.stem: p.read_text(encoding="utf-8") for p in (DOCS / "reference").glob("*.md")}
-MESSAGES = re.findall(r"^### `(.+)`$", (DOCS / "troubleshooting.md").read_text(encoding="utf-8"), re.M)
+TROUBLESHOOTING = (DOCS / "monitoring.md").read_text(encoding="utf-8").partition("## Troubleshooting")[2]
+MESSAGES = re.findall(r"^\| `([^`]+)` \|", TROUBLESHOOTING, re.M)
 _CODE = re.compile(r"^```.*?^```$", re.M | re.S)
 _LINK = re.compile(r"\]\(([^)\s#]*)#([^)\s]+)\)")
 
@@ -67,6 +69,14 @@ def test_every_link_to_a_heading_leads_to_one(page: Path) -> None:
     links = _LINK.findall(_CODE.sub("", page.read_text(encoding="utf-8")))
     targets = [(page.parent / path if path else page, anchor) for path, anchor in links if "://" not in path]
     assert [f"{p.name}#{a}" for p, a in targets if p.suffix == ".md" and p.exists() and a not in anchors(p)] == []
+
+
+def test_pages_that_the_source_names_exist() -> None:
+    mention = re.compile(r"(docs/[\w/-]+\.md|CHANGELOG\.md)(?:#([\w-]+))?")
+    targets = {target for source in SOURCES for target in mention.findall(source.read_text(encoding="utf-8"))}
+    assert targets
+    assert [page for page, _ in targets if not (ROOT / page).exists()] == []
+    assert [f"{page}#{anchor}" for page, anchor in targets if anchor and anchor not in anchors(ROOT / page)] == []
 
 
 def test_nothing_tells_users_to_install_fluvial_from_pypi() -> None:

@@ -77,7 +77,7 @@ def test_late_events_raise_and_withdraw_alerts(record_key):
 
 @pytest.mark.extended
 def test_the_documented_duration_alerts_on_time_and_not_on_rows(tmp_path):
-    page = (Path(__file__).parents[3] / "docs" / "aggregates.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "pipelines.md").read_text(encoding="utf-8")
     (tmp_path / "example.py").write_text(re.search(r"### Events in order.*?```python\n(.*?)```", page, re.DOTALL)[1])
     duration = runpy.run_path(str(tmp_path / "example.py"))["MinutesAbove"]("celsius", limit=8)
     events = [reading(minute, 9, "rare") for minute in range(0, 60, 5)]

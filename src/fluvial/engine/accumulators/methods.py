@@ -57,7 +57,7 @@ class MethodKernel:
                 ) from error
             raise PipelineError(
                 f"{aggregate} cannot be compiled: {self._location(error)}: {_reason(error)}",
-                hint="use only numbers, math and the declared state (docs/aggregates.md)",
+                hint="use only numbers, math and the declared state (docs/reference/pipelines.md)",
             ) from error
 
     def _compile(self, function: FunctionType) -> Any:

@@ -23,7 +23,7 @@ from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, selected_schema
 
-_GUIDE = "docs/aggregates.md#tariffs-and-shifts"
+_GUIDE = "docs/reference/pipelines.md#tariffs-and-shifts"
 _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}
 
 

@@ -73,6 +73,6 @@ def _describe_apparent_totals(pipeline: PlannedPipeline) -> list[str]:
         return []
     notice = (
         f"pipeline {pipeline.name}: with Latest(), only the newest event of a key counts in {', '.join(names)}. Use Last "
-        "for its fields; for a total over all time, see docs/windows.md#totals"
+        "for its fields; for a total over all time, write a view: docs/views.md"
     )
     return [notice]

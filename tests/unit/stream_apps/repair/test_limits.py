@@ -73,9 +73,9 @@ def small_logs(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_documented_example_holds() -> None:
-    page = (ROOT / "docs/late-events-and-dead-letters.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/pipelines.md").read_text(encoding="utf-8")
     names: dict[str, Any] = {}
-    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0], names)
+    exec(re.findall(r"## Time and lateness.*?```python\n(.*?)```", page, re.DOTALL)[0], names)
     assert names["result"].rows[0]["final"]
 
 

@@ -122,6 +122,6 @@ def test_a_lookup_applies_to_joined_events_and_to_their_corrections():
 
 
 def test_the_example_of_the_guide_has_the_documented_row(tmp_path):
-    page = (Path(__file__).parents[5] / "docs" / "joins.md").read_text(encoding="utf-8")
-    (tmp_path / "example.py").write_text(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0])
+    page = (Path(__file__).parents[5] / "docs" / "reference" / "pipelines.md").read_text(encoding="utf-8")
+    (tmp_path / "example.py").write_text(re.findall(r"## Joins.*?```python\n(.*?)```", page, re.DOTALL)[0])
     assert runpy.run_path(str(tmp_path / "example.py"))["row"]["final"]
