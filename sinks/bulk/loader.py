@@ -28,6 +28,8 @@ SMALL_STREAMS = 16
 SMALL_STREAM_SECONDS = 120.0
 # For so long after a failure, CQL is used without another attempt.
 PAUSE_SECONDS = 60.0
+# Before its last answer, a node parses the megabytes in its socket's buffers and syncs the files.
+REQUEST_TIMEOUTS_PER_STEP = 3
 
 
 class BulkLoader:
@@ -36,7 +38,7 @@ class BulkLoader:
     def __init__(self, session: Any, plan: InsertPlan, timeout_seconds: float, clock: Callable[[], float]) -> None:
         self._session = session
         self._plan = plan
-        self._timeout_seconds = timeout_seconds
+        self._timeout_seconds = REQUEST_TIMEOUTS_PER_STEP * timeout_seconds
         self._clock = clock
         self._share_of_node = 1.0
         self._stream_times = deque([-math.inf] * SMALL_STREAMS, SMALL_STREAMS)
