@@ -120,8 +120,8 @@ types: $(VENV)/.packages
 
 check: lint types unit ## lint, types and unit tests
 
-bench: $(VENV)/.wheel ## the headline figures, next to Flink's; AGAINST=revision or path adds another release
-	$(BIN)/python tests/bench/run.py --backfill-events 4000000 --backfill-sensors 4000 --live-series 25000 --live-steps 2 --flink-slots 2 $(if $(AGAINST),--against $(AGAINST))
+bench: $(VENV)/.wheel ## the headline figures, next to Flink and ClickHouse; AGAINST=revision or path adds another release
+	$(BIN)/python tests/bench/run.py --backfill-events 4000000 --backfill-sensors 4000 --flink-slots 2 $(if $(AGAINST),--against $(AGAINST))
 
 bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, also slow ones
 	$(BIN)/python tests/bench/run.py --suite peers

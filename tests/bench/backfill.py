@@ -1,136 +1,221 @@
-"""A backfill from Kafka into Cassandra: the shipped pipelines of sensors, and a Flink job that writes the same rows.
+"""A backfill of the four shipped tables of sensors: by fluvial and Flink into Cassandra, and by ClickHouse into its own tables.
 
-The time runs from the start of the process to its end, when Cassandra has acknowledged all rows.
+The time runs from the start of the process to its end, when all rows are stored. Afterwards, all of them are compared with SQL.
 """
 
-from collections.abc import Callable, Iterator
+import asyncio
+import tempfile
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
-from datetime import datetime
+from pathlib import Path
 
+import environments
 import flink_jobs
 import load
 import processes
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
+import sensor_tables
 import stored_bytes
-from bench import Bench, Result
+from backfill_inputs import BackfillInput, derive_inputs
+from bench import Bench, Result, without_bulk_load
 from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError
 from releases import THIS_RELEASE
-from sensor_tables import check_tables
 
-from fluvial.correct.replay.arrow_rows import result_table
-from fluvial.producers.simulation import SimulationRequest, plan_simulation
+from fluvial.avro.encoder import Encoder
+from fluvial.avro.registry import Registry
+from fluvial.avro.schema import load_schema
+from fluvial.columnar.arrow_columns import spans_from_arrow
+from fluvial.correct.replay.arrow_rows import as_columns
+from fluvial.declare.topics import READINGS
+from fluvial.settings import Settings
+from fluvial.transport.publisher import Publisher
 
-READINGS = "iot.readings"
-START = "2026-06-01T06:00:00Z"
-DISORDER_SECONDS, DUPLICATES = 10, 0.01
-# The rows of all sensors of so many sites are checked. A site has about 20 sensors.
-CHECKED_SITES = 5
+WARM_UP_EVENTS_PER_SENSOR = 500
+SETTLING_SECONDS = "seconds to flush and compact afterwards"
+SETTLED_RATE = "events/s with flush and compaction"
+
+
+def choose_input(bench: Bench, name: str = "plain") -> BackfillInput:
+    """Return one of `derive_inputs` in the size of this benchmark."""
+    return derive_inputs(bench.sizes.backfill_events, bench.sizes.backfill_sensors)[name]
 
 
 @contextmanager
-def filled_deployment(bench: Bench) -> Iterator[Deployment]:
-    """Yield a new deployment of the shipped pipelines whose topic of readings has the events of the backfill."""
-    events, sensors = bench.sizes.backfill_events, bench.sizes.backfill_sensors
-    with new_deployment(bench, f"backfill-{sensors}-{events}", kept_input=(READINGS, events)) as deployment:
+def filled_deployment(bench: Bench, source: BackfillInput) -> Iterator[Deployment]:
+    """Yield a new deployment of the shipped pipelines whose topic of readings has the events of a backfill."""
+    with new_deployment(bench, source.name, kept_inputs={READINGS.name: source.events}) as deployment:
         compile_kernels(bench, deployment, "shipped")
-        topic = deployment.settings.kafka.topic(READINGS)
+        topic = deployment.settings.kafka.topic(READINGS.name)
         if not load.records_in(deployment.settings.kafka, topic):
             bench.echo(f"filling {topic}")
-            deployment.run(
-                *("simulate", "sensors", "--keys", str(sensors), "--events", str(events), "--start", START),
-                *("--disorder", str(DISORDER_SECONDS), "--duplicates", str(DUPLICATES)),
-            )
+            asyncio.run(_fill(deployment.settings, topic, source))
         yield deployment
 
 
-def prepare(bench: Bench) -> None:
-    """Fill the topic, and store the sample of its events."""
-    with filled_deployment(bench):
-        _checked_readings(bench)
+def prepare(input_name: str, bench: Bench) -> None:
+    """Fill the topic, and store the rows of SQL."""
+    source = choose_input(bench, input_name)
+    with filled_deployment(bench, source):
+        _load_expected(bench, source)
 
 
-def measure_fluvial(bench: Bench) -> Result:
+def warm_up_servers(bench: Bench) -> None:
+    """Let the servers' JVMs compile their code for fluvial's SSTables and Flink's CQL, so that the first run is not slower."""
+    bench.servers()
+    events = bench.sizes.warm_up_events
+    if bench.are_servers_warm or not events:
+        return
+    bench.echo("warming up the servers")
+    source = BackfillInput(events, max(events // WARM_UP_EVENTS_PER_SENSOR, 1))
+    with filled_deployment(bench, source) as deployment:
+        deployment.run("run", "--until-caught-up")
+        _run_flink(bench, deployment, bench.sizes.flink_slots[-1])
+        stored_bytes.flush_and_compact(bench, deployment.settings.cassandra.keyspace)
+    bench.are_servers_warm = True
+
+
+def measure_fluvial(input_name: str, bench: Bench) -> Result:
     """`fluvial run --until-caught-up`."""
-    with filled_deployment(bench) as deployment:
-        result, rows = _measure(bench, "backfill", deployment, lambda: deployment.run("run", "--until-caught-up"))
-        return replace(result, figures={**result.figures, **_measure_storage(bench, deployment, rows)})
+    source = choose_input(bench, input_name)
+    warm_up_servers(bench)
+    with filled_deployment(bench, source) as deployment:
+        return _measure_run(bench, deployment, source)
+
+
+def measure_over_cql(bench: Bench) -> Result:
+    """The same without loading SSTables, as on a cluster whose storage port the sink cannot use."""
+    source = choose_input(bench)
+    warm_up_servers(bench)
+    with filled_deployment(bench, source) as deployment:
+        return _measure_run(bench, replace(deployment, settings=without_bulk_load(deployment.settings)), source)
 
 
 def measure_flink(bench: Bench) -> Result:
     """Flink, with the number of slots that is faster in wall time."""
+    source = choose_input(bench)
+    warm_up_servers(bench)
     results = []
     for slots in bench.sizes.flink_slots:
-        with filled_deployment(bench) as deployment:
-            command = flink_jobs.sensors_command(bench, deployment.settings, "backfill", slots)
-            result, _ = _measure(
-                bench,
-                "flink-backfill",
-                deployment,
-                lambda: processes.measure(command, deployment.log),  # noqa: B023 — it is called at once
-            )
+        with filled_deployment(bench, source) as deployment:
+            with bench.server_usage() as figures:
+                usage = _run_flink(bench, deployment, slots)
+            figures |= _measure_settling(bench, deployment, source, usage)
+            tables = sensor_tables.read_tables(deployment.settings.cassandra)
+        result = _check_result(bench, source, usage, figures, tables)
         results.append(replace(result, note=f"{result.note}; {flink_jobs.slots_text(slots)}"))
-        bench.echo(f"  {flink_jobs.slots_text(slots)}: {result.events_per_second:,.0f} /s")
     return max(results, key=lambda result: result.events_per_second)
 
 
-def _measure(
-    bench: Bench, name: str, deployment: Deployment, run: Callable[[], processes.Usage]
-) -> tuple[Result, dict[str, float]]:
-    """Return the result of a run whose rows are right, and the rows of each table, extrapolated from the checked ones."""
-    readings = _checked_readings(bench)
+def measure_clickhouse(bench: Bench) -> Result:
+    """ClickHouse as a library. Its rows are in their final files when it ends."""
+    source = choose_input(bench)
+    python = environments.python("clickhouse", bench.echo)
+    warm_up_servers(bench)
+    with filled_deployment(bench, source) as deployment, tempfile.TemporaryDirectory(dir=bench.build) as folder:
+        program = [str(python), str(Path(__file__).with_name("measured_clickhouse.py")), folder]
+        kafka = deployment.settings.kafka
+        arguments = [
+            kafka.brokers,
+            deployment.settings.registry.url,
+            kafka.topic(READINGS.name),
+            kafka.id("clickhouse"),
+        ]
+        with bench.server_usage() as figures:
+            usage = processes.measure([*program, "backfill", *arguments, str(source.events)], deployment.log)
+        processes.measure([*program, "export"], deployment.log)
+        tables = {name: pq.read_table(Path(folder, f"{name}.parquet")) for name in sensor_tables.STATEMENTS}
+    figures[SETTLED_RATE] = source.events / usage.seconds
+    return _check_result(bench, source, usage, figures, tables)
+
+
+async def _fill(settings: Settings, topic: str, source: BackfillInput) -> None:
+    schema = load_schema(READINGS.event)
+    with Registry(settings.registry) as registry:
+        encoder = Encoder(schema, registry.schema_id(f"{topic}-value", schema))
+    async with Publisher(settings.kafka) as publisher:
+        for readings in source.arrive():
+            values = encoder.encode(as_columns(readings, schema))
+            await publisher.publish(topic, spans_from_arrow(readings["sensor_id"]), values)
+
+
+def _measure_run(bench: Bench, deployment: Deployment, source: BackfillInput) -> Result:
     with bench.server_usage() as figures:
-        usage = run()
-    checked_rows, problems = check_tables(deployment.settings.cassandra, readings)
+        usage = deployment.run("run", "--until-caught-up")
+    figures |= _measure_settling(bench, deployment, source, usage)
+    tables = sensor_tables.read_tables(deployment.settings.cassandra)
+    if source == choose_input(bench) and SETTLED_RATE in figures:
+        figures |= _measure_storage(bench, deployment, tables)
+    return _check_result(bench, source, usage, figures, tables)
+
+
+def _run_flink(bench: Bench, deployment: Deployment, slots: int) -> processes.Usage:
+    return processes.measure(flink_jobs.sensors_command(bench, deployment.settings, "backfill", slots), deployment.log)
+
+
+def _measure_settling(
+    bench: Bench, deployment: Deployment, source: BackfillInput, usage: processes.Usage
+) -> dict[str, float]:
+    """Measure the work that a run has left to Cassandra."""
+    with bench.server_usage() as servers:
+        seconds = stored_bytes.flush_and_compact(bench, deployment.settings.cassandra.keyspace)
+    if seconds is None:
+        bench.echo("  this node cannot be flushed; use one of `fluvial up` for the figures of its files")
+        return {}
+    return {
+        SETTLING_SECONDS: seconds,
+        "CPU seconds of Cassandra for that": servers["CPU seconds of Cassandra"],
+        SETTLED_RATE: source.events / (usage.seconds + seconds),
+    }
+
+
+def _check_result(
+    bench: Bench,
+    source: BackfillInput,
+    usage: processes.Usage,
+    figures: Mapping[str, float],
+    tables: Mapping[str, pa.Table],
+) -> Result:
+    """Return the result of a run.
+
+    Raises:
+        WrongRowsError: a table differs from SQL. For another release that is only noted: some count duplicates in site_day.
+    """
+    problems = sensor_tables.compare_tables(tables, _load_expected(bench, source))
     if problems and bench.release == THIS_RELEASE:
         raise WrongRowsError("\n".join(problems.values()))
-    figures |= usage.figures(bench.sizes.backfill_events)
-    note = f"{sum(count for table, count in checked_rows.items() if table not in problems):,} rows equal SQL"
-    if bench.release != THIS_RELEASE:  # older ones count duplicates in site_day
-        note = "; ".join([note, *(f"{table} DIFFERS" for table in problems), "no limit on stalls"])
-    events, share = bench.sizes.backfill_events, len(pc.unique(readings["sensor_id"])) / bench.sizes.backfill_sensors
-    result = Result(name, events, usage.seconds, usage.cpu_seconds, usage.peak_mb, note, figures=figures)
-    return result, {table: count / share for table, count in checked_rows.items()}
+    note = f"DIFFERENT: {', '.join(problems)}" if problems else f"all {sum(map(len, tables.values())):,} rows equal SQL"
+    figures = {**figures, **usage.figures(source.events)}
+    return Result("", source.events, usage.seconds, usage.cpu_seconds, usage.peak_mb, note, figures=figures)
 
 
-def _measure_storage(bench: Bench, deployment: Deployment, rows: dict[str, float]) -> dict[str, float]:
-    kafka, keyspace = deployment.settings.kafka, deployment.settings.cassandra.keyspace
-    broker, node = bench.cluster_of("kafka-1"), bench.cluster_of("cassandra-1")
-    readings_bytes = stored_bytes.topic_bytes(broker, kafka.topic(READINGS))
+def _measure_storage(bench: Bench, deployment: Deployment, tables: Mapping[str, pa.Table]) -> dict[str, float]:
+    kafka = deployment.settings.kafka
+    keyspace = deployment.settings.cassandra.keyspace
+    broker = bench.cluster_of("kafka-1")
+    node = bench.cluster_of("cassandra-1")
+    readings_bytes = stored_bytes.topic_bytes(broker, kafka.topic(READINGS.name))
     figures = {"Kafka bytes per reading": readings_bytes / bench.sizes.backfill_events}
-    stored_bytes.flush(bench, keyspace)
-    for table, count in rows.items():
+    for table, rows in tables.items():
         topic = kafka.topic(f"fluvial.{table}")
         published = load.records_in(kafka, topic)
         figures |= {
-            f"{table}: rows": count,
+            f"{table}: rows": len(rows),
             f"{table}: rows published": published,
-            f"{table}: Kafka bytes per published row": stored_bytes.topic_bytes(broker, topic) / published,
-            f"{table}: Cassandra bytes per row": stored_bytes.table_bytes(node, keyspace, table) / count,
+            f"{table}: Kafka bytes per published row": stored_bytes.topic_bytes(broker, topic) / max(published, 1),
+            f"{table}: Cassandra bytes per row": stored_bytes.table_bytes(node, keyspace, table) / max(len(rows), 1),
         }
     return figures
 
 
-def _checked_readings(bench: Bench) -> pa.Table:
-    """Return the readings of the first sites, with their duplicates. They are simulated again, not read from Kafka."""
-    events, sensors = bench.sizes.backfill_events, bench.sizes.backfill_sensors
-    file = bench.build / f"bench-backfill-{sensors}-{events}.parquet"
-    if not file.exists():
-        request = SimulationRequest(
-            "sensors",
-            keys=sensors,
-            events=events,
-            start_ms=round(datetime.fromisoformat(START).timestamp() * 1000),
-            disorder_seconds=DISORDER_SECONDS,
-            duplicates=DUPLICATES,
-        )
-        parts, sites = [], None
-        for arrivals in plan_simulation(request, 0).arrivals():
-            readings = result_table(dict(arrivals.columns))
-            sites = pc.unique(readings["site"])[:CHECKED_SITES] if sites is None else sites
-            parts.append(readings.filter(pc.is_in(readings["site"], sites)))
-        pq.write_table(pa.concat_tables(parts), file)
-    return pq.read_table(file)
+def _load_expected(bench: Bench, source: BackfillInput) -> dict[str, pa.Table]:
+    """Return the rows of SQL, which are kept in files. The readings are simulated again, not read from Kafka."""
+    folder = bench.build / "bench-expected" / replace(source, late_share=0.0).name
+    files = {name: folder / f"{name}.parquet" for name in sensor_tables.STATEMENTS}
+    if not all(file.exists() for file in files.values()):
+        folder.mkdir(parents=True, exist_ok=True)
+        for name, rows in sensor_tables.compute_tables(source.simulate()).items():
+            pq.write_table(rows, files[name])
+    return {name: pq.read_table(file) for name, file in files.items()}

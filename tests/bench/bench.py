@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
+from statistics import median
 
 import load
 from processes import CatchUp, Run, cpu_seconds, resident_mb, run, stolen_seconds
@@ -50,19 +51,33 @@ class Result:
         return self.events / self.cpu_seconds
 
 
+# By the name of the case.
+Results = Mapping[str, Result]
+
+
 def result_of(name: str, run: Run, note: str = "") -> Result:
     """Return a run as a row."""
     return Result(name, run.span.events, run.span.seconds, run.span.cpu_seconds, run.peak_mb, note, run.whole)
 
 
 def median_result(results: Sequence[Result]) -> Result:
-    """Return the run with the median rate, with the range of all runs in its note. Of two runs, it is the faster one."""
+    """Return the median of each measurement of some runs, with the range of their rates in the note."""
     ordered = sorted(results, key=lambda result: result.events_per_second)
-    median = ordered[len(ordered) // 2]
+    middle = ordered[len(ordered) // 2]
     if len(ordered) == 1:
-        return median
+        return middle
     rates = f"median of {len(ordered)}: {ordered[0].events_per_second:,.0f} to {ordered[-1].events_per_second:,.0f} /s"
-    return replace(median, note="; ".join(filter(None, (median.note, rates))))
+    return replace(
+        middle,
+        seconds=middle.events / median(result.events_per_second for result in results),
+        cpu_seconds=middle.events / median(result.events_per_cpu_second for result in results),
+        peak_mb=median(result.peak_mb for result in results),
+        note="; ".join(filter(None, (middle.note, rates))),
+        figures={
+            name: median(result.figures[name] for result in results if name in result.figures)
+            for name in middle.figures
+        },
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,9 +88,10 @@ class Sizes:
         events: the events in an input topic of the worker alone; long runs have a multiple.
         backfill_events: the events of the backfill.
         backfill_sensors: its sensors, with four series each.
-        live_series: the series with which the search of a live case starts, by the name of its result; "" for all others.
-        live_steps: the minutes of that search.
-        nexmark_bids: the bids of Nexmark.
+        warm_up_events: the events of the backfill that warms the servers up; 0 for none.
+        live_series: the series of live traffic.
+        live_minutes: its duration.
+        nexmark_events: the persons, auctions and bids of Nexmark.
         join_events: the orders and payments of the stream join.
         json_orders: the records of the JSON topic.
         view_records: the events or rows of views on servers. Their other cases have multiples.
@@ -85,13 +101,19 @@ class Sizes:
     events: int = 5_000_000
     backfill_events: int = 10_000_000
     backfill_sensors: int = 10_000
-    live_series: Mapping[str, int] = field(default_factory=lambda: {"": 20_000})
-    live_steps: int = 3
-    nexmark_bids: int = 5_000_000
+    warm_up_events: int = 1_000_000
+    live_series: int = 25_000
+    live_minutes: int = 1
+    nexmark_events: int = 1_000_000
     join_events: int = 10_000_000
     json_orders: int = 5_000_000
     view_records: int = 10_000_000
     flink_slots: tuple[int, ...] = (1, 2)
+
+
+def without_bulk_load(settings: Settings) -> Settings:
+    """Return settings with which a sink writes all rows over CQL."""
+    return settings.model_copy(update={"cassandra": settings.cassandra.model_copy(update={"bulk_load": False})})
 
 
 def _delete_old_entries(folder: Path) -> None:
@@ -115,6 +137,7 @@ class Bench:
         self.echo = echo
         self.release = THIS_RELEASE
         self.compiled: set[tuple[Release, str]] = set()
+        self.are_servers_warm = False
         self._owns_servers = cluster is None
         if cluster is None:
             self._kafka = LocalCluster(build / "bench-kafka", ClusterSpec(brokers=1, nodes=0, ports="any"))
@@ -138,9 +161,9 @@ class Bench:
         return self._kafka.settings
 
     def cassandra(self) -> Settings:
-        """Return the settings of a running Cassandra, without Kafka."""
+        """Return the settings of a running Cassandra, without Kafka. Sinks with them write over CQL."""
         self._run_only(self._cassandra)
-        return self._cassandra.settings
+        return without_bulk_load(self._cassandra.settings)
 
     def servers(self) -> Settings:
         """Return the settings of a running Kafka, registry and Cassandra."""
@@ -215,6 +238,7 @@ class Bench:
             if cluster.directory not in directories:
                 cluster.stop()
         self._running = clusters
+        self.are_servers_warm = False
         for cluster in clusters:
             cluster.start(self._step)
 

@@ -19,11 +19,11 @@ import jvm
 import live
 import load
 import lookup_versions
-import nexmark
 import processes
 import replay
 import views
 import visibility
+import worker_start
 from bench import Bench, Result, result_of
 from releases import ENVIRONMENT, THIS_RELEASE
 from workloads import Input, catalog_of
@@ -43,6 +43,7 @@ BYTEWAX_SHARE = 0.2
 KAFKA_STREAMS_SHARE = 0.5
 KAFKA_STREAMS_THREADS = 2
 SHORT_RUNS = 3
+BACKFILL_RUNS = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,12 +255,25 @@ def _flink_case(name: str, source: Input, group: str, backend: str = "hashmap") 
     return {name: Case(partial(flink, name, source, backend=backend), group)}
 
 
+def _backfill_case(input_name: str) -> Case:
+    measure = partial(backfill.measure_fluvial, input_name)
+    return Case(measure, "backfill", BACKFILL_RUNS, has_releases=True, prepare=partial(backfill.prepare, input_name))
+
+
+BACKFILLS: Mapping[str, Case] = {
+    "backfill": _backfill_case("plain"),
+    "flink-backfill": Case(backfill.measure_flink, "backfill", BACKFILL_RUNS),
+    "clickhouse-backfill": Case(backfill.measure_clickhouse, "backfill", BACKFILL_RUNS),
+    "backfill-cql": Case(backfill.measure_over_cql, "backfill"),
+    "backfill-disorder": _backfill_case("disorder"),
+    "backfill-long": _backfill_case("long"),
+    "backfill-late": _backfill_case("late"),
+}
 HEADLINE: Mapping[str, Case] = {
-    "backfill": Case(backfill.measure_fluvial, "backfill", has_releases=True, prepare=backfill.prepare),
-    "flink-backfill": Case(backfill.measure_flink, "backfill"),
+    **BACKFILLS,
     "live": Case(live.measure_fluvial, "live", has_releases=True),
     "flink-live": Case(live.measure_flink, "live"),
-    "visibility": Case(visibility.measure_visibility, "visibility", has_releases=True),
+    "start": Case(worker_start.measure_start, "start", has_releases=True),
     **_worker_case("worker-long", LONG_LOG, "long", runs=1),
     **_flink_case("flink-long", LONG_LOG, "long"),
     **_worker_case("worker-100k-long", MANY_KEYS_LONG, "100k-long", runs=1),
@@ -285,7 +299,8 @@ PARTS: Mapping[str, Case] = {
     "import-parquet": Case(import_parquet, "import"),
     "gateway-avro": Case(gateway_avro, "gateway", has_releases=True),
     "gateway-ndjson": Case(gateway_ndjson, "gateway", has_releases=True),
-    "replay": Case(replay.measure_replay, "replay", has_releases=True, prepare=backfill.prepare),
+    "replay": Case(replay.measure_replay, "replay", has_releases=True, prepare=partial(backfill.prepare, "plain")),
+    "visibility": Case(visibility.measure_visibility, "visibility", has_releases=True),
     "gateway-typed": Case(gateway_typed, "gateway", has_releases=True),
     "gateway-mqtt": Case(gateway_mqtt, "gateway"),
     "gateway-baseline": Case(gateway_baseline, "gateway"),
@@ -318,11 +333,6 @@ for _name in ("hopping", "sessions", "top", "four-fields", "meters"):
 COSTS |= _worker_case("lookup-1k", FEW_KEYS, "1k", pipeline="lookup")
 COSTS |= _worker_case("lookup-1m", _INPUTS["1m-keys"], "1k", pipeline="lookup")
 
-NEXMARK: dict[str, Case] = {}
-for _name in nexmark.QUERIES:
-    NEXMARK[f"nexmark-{_name}"] = Case(partial(nexmark.measure_fluvial, _name), _name, prepare=nexmark.prepare)
-    NEXMARK[f"flink-nexmark-{_name}"] = Case(partial(nexmark.measure_flink, _name), _name)
-
 JOINS = {"join": Case(joins.measure_fluvial, "join"), "flink-join": Case(joins.measure_flink, "join")}
 JSON_TOPICS = {
     "json-copier": Case(json_topics.measure_copier, "json-copier", prepare=json_topics.prepare),
@@ -348,10 +358,10 @@ SLOW_VIEWS = {"view-live-hour-median": Case(partial(views.measure_live, "live-ho
 
 SUITES: Mapping[str, Mapping[str, Case]] = {
     "headline": HEADLINE,
+    "backfills": BACKFILLS,
     "peers": PEERS,
     "parts": PARTS,
     "costs": COSTS,
-    "nexmark": NEXMARK,
     "joins": JOINS,
     "json": JSON_TOPICS,
     "views": VIEWS,

@@ -1,14 +1,14 @@
 """Deployments of fluvial with topics, groups and a keyspace of their own, which are run through the command line."""
 
 import uuid
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
 import load
 import processes
-from bench import Bench
+from bench import Bench, without_bulk_load
 from releases import Release
 
 from fluvial.cassandra import connected
@@ -44,35 +44,36 @@ class Deployment:
 
 @contextmanager
 def new_deployment(
-    bench: Bench, name: str, *, kept_input: tuple[str, int] | None = None, **sections: dict[str, object]
+    bench: Bench, name: str, *, kept_inputs: Mapping[str, int] | None = None, **sections: dict[str, object]
 ) -> Iterator[Deployment]:
     """Yield a deployment after `fluvial init`, and delete it afterwards. ``sections`` change its settings.
 
-    ``kept_input`` is a topic and its number of records. If it has that many, it stays for the next deployment of this name.
+    ``kept_inputs`` are topics and their numbers of records. Those that have that many stay for the next deployment of this name.
     """
     run_id, prefix = uuid.uuid4().hex[:8], f"bench.{name}."
     sections["kafka"] = {"topic_prefix": prefix, "id_prefix": f"{prefix}{run_id}."}
     sections["cassandra"] = {"keyspace": f"bench_{run_id}"}
     servers = bench.servers()
+    if not bench.release.can_bulk_load:
+        servers = without_bulk_load(servers)
     settings = servers.model_copy(
         update={section: getattr(servers, section).model_copy(update=values) for section, values in sections.items()}
     )
     deployment = Deployment(settings, bench.release, bench.log(f"{name}-{run_id}"))
-    _delete_topics(settings.kafka, kept_input)  # of a run that was killed
+    _delete_topics(settings.kafka, kept_inputs or {})  # of a run that was killed
     try:
         deployment.run("init")
         yield deployment
     finally:
-        _delete_topics(settings.kafka, kept_input)
+        _delete_topics(settings.kafka, kept_inputs or {})
         with connected(settings.cassandra, "write") as session:
             session.execute(f"DROP KEYSPACE IF EXISTS {settings.cassandra.keyspace}", timeout=DROP_SECONDS)
 
 
-def _delete_topics(kafka: KafkaSettings, kept_input: tuple[str, int] | None) -> None:
-    kept_topics = []
-    if kept_input is not None and load.records_in(kafka, topic := kafka.topic(kept_input[0])) == kept_input[1]:
-        kept_topics.append(topic)
-    load.delete_topics(kafka, kafka.topic_prefix, except_for=kept_topics)
+def _delete_topics(kafka: KafkaSettings, kept_inputs: Mapping[str, int]) -> None:
+    counts = {kafka.topic(name): count for name, count in kept_inputs.items()}
+    complete_topics = [topic for topic, count in counts.items() if load.records_in(kafka, topic) == count]
+    load.delete_topics(kafka, kafka.topic_prefix, except_for=complete_topics)
 
 
 def compile_kernels(bench: Bench, deployment: Deployment, pipelines: str) -> None:

@@ -10,6 +10,8 @@ from pathlib import Path
 
 BUILD = Path(__file__).resolve().parents[2] / "build"
 PACKAGES = {
+    # ClickHouse 25.8. Later releases of this library refuse tables with the Kafka engine.
+    "clickhouse": ("chdb==3.7.2",),
     "quix": ("quixstreams==3.28.0", "fastavro==1.14.0"),
     # Pathway imports a class that later releases of OpenTelemetry lack.
     "pathway": ("pathway==0.33.0", "opentelemetry-sdk==1.38.0", "opentelemetry-exporter-otlp-proto-grpc==1.38.0"),

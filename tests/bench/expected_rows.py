@@ -1,66 +1,76 @@
-"""Compares the rows in Cassandra with SQL over the events, in the same way for fluvial and for Flink."""
+"""Compares stored rows with SQL over the events, in the same way for fluvial and its peers."""
 
-import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import duckdb
 import pyarrow as pa
 
-Row = Mapping[str, Any]
+from fluvial.correct.replay.arrow_rows import plain_table
+from fluvial.query.cells import decoded, execute_raw
+
 # Relative errors of sums in another order, and of quantiles from a sketch.
-SUM_ERROR, QUANTILE_ERROR = 1e-9, 0.0101
+SUM_ERROR = 1e-9
+QUANTILE_ERROR = 0.0101
 QUANTILES = ("p50", "p95", "p99")
 QUOTED_PROBLEMS = 5
+PAGE_ROWS = 5_000
 
 
 class WrongRowsError(Exception):
     """A table differs from SQL; the message has the first differences."""
 
 
-def query(statement: str, **tables: pa.Table) -> list[dict[str, Any]]:
-    """Run a statement in DuckDB."""
+def query(statement: str, **tables: pa.Table) -> pa.Table:
+    """Run a statement in DuckDB, in UTC."""
     with duckdb.connect() as connection:
+        connection.execute("SET TimeZone = 'UTC'")
         for name, table in tables.items():
             connection.register(name, table)
-        cursor = connection.execute(statement)
-        names = [column[0] for column in cursor.description]
-        return [dict(zip(names, row, strict=True)) for row in cursor.fetchall()]
+        return connection.sql(statement).to_arrow_table()
 
 
-def select_list(row: Row) -> str:
-    """Return the CQL that selects the columns of a row of SQL, with times as epoch ms."""
-    return ", ".join(
-        f"toUnixTimestamp({name}) AS {name}" if name in ("window_start", "window_end") else f'"{name}"' for name in row
-    )
+def read_table(session: Any, table: str) -> pa.Table:
+    """Return all rows of a table of Cassandra, with times as epoch ms."""
+    statement = session.prepare(f"SELECT * FROM {table}").bind(())
+    statement.fetch_size = PAGE_ROWS
+    pages = list(execute_raw(session, statement).result())
+    definitions = session.cluster.metadata.keyspaces[session.keyspace].tables[table].columns
+    types = {name: definitions[name].cql_type for name, _ in pages[0].columns}
+    return plain_table(pa.table(decoded(pages, list(types.items())), names=list(types)))
 
 
-def differences(table: str, key: Sequence[str], stored_rows: Sequence[Row], expected_rows: Sequence[Row]) -> str | None:
-    """Describe missing, surplus and different rows; None if there are none.
+def describe_differences(table: str, key: Sequence[str], stored: pa.Table, expected: pa.Table) -> str | None:
+    """Describe missing, surplus and different rows; None if there are none. Only the columns of SQL are compared."""
+    key_columns = ", ".join(f'"{name}"' for name in key)
+    comparisons = " ".join(map(_compare_column, expected.schema))
+    problems = query(
+        f"""
+        SELECT concat(row({key_columns})::TEXT, problem) AS text FROM (
+            SELECT {key_columns},
+                CASE WHEN is_stored IS NULL THEN ' is missing' WHEN is_expected IS NULL THEN ' is not in SQL' {comparisons}
+                END AS problem
+            FROM (SELECT *, true AS is_stored FROM stored) AS stored
+            FULL JOIN (SELECT *, true AS is_expected FROM expected) AS expected USING ({key_columns})
+        ) WHERE problem IS NOT NULL""",
+        stored=stored,
+        expected=expected,
+    )["text"]
+    if len(problems):
+        quoted = "; ".join(problems[:QUOTED_PROBLEMS].to_pylist())
+        return f"{len(problems):,} differences in {len(expected):,} rows of {table}: {quoted}"
+    if len(stored) != len(expected):
+        return f"{table} has {len(stored):,} rows, SQL has {len(expected):,}"
+    return None
 
-    Only the columns of SQL are compared. Where SQL has a list, each of its items is a correct value.
-    """
-    stored_by_key = {tuple(row[name] for name in key): row for row in stored_rows}
-    problems = []
-    for expected in expected_rows:
-        identity = tuple(expected[name] for name in key)
-        if (stored := stored_by_key.pop(identity, None)) is None:
-            problems.append(f"{identity} is missing")
-            continue
-        problems += [
-            f"{identity}: {name} is {stored[name]!r}, SQL has {value!r}"
-            for name, value in expected.items()
-            if not _agrees(name, stored[name], value)
-        ]
-    problems += [f"{identity} is not in SQL" for identity in stored_by_key]
-    quoted = "; ".join(problems[:QUOTED_PROBLEMS])
-    return f"{len(problems):,} differences in {len(expected_rows):,} rows of {table}: {quoted}" if problems else None
 
-
-def _agrees(column: str, stored: Any, expected: Any) -> bool:
-    if isinstance(expected, list):
-        return stored in expected
-    if isinstance(expected, float) and stored is not None:
-        error = QUANTILE_ERROR if column in QUANTILES else SUM_ERROR
-        return math.isclose(stored, expected, rel_tol=error, abs_tol=SUM_ERROR)
-    return bool(stored == expected)
+def _compare_column(field: pa.Field) -> str:
+    """Return the branch of a CASE that describes a difference in one column."""
+    stored = f'stored."{field.name}"'
+    expected = f'expected."{field.name}"'
+    differs = f"{stored} IS DISTINCT FROM {expected}"
+    if pa.types.is_floating(field.type):
+        error = QUANTILE_ERROR if field.name in QUANTILES else SUM_ERROR
+        differs += f" AND (abs({stored} - {expected}) <= greatest({error} * abs({expected}), {SUM_ERROR})) IS NOT TRUE"
+    values = f"coalesce({stored}::TEXT, 'null'), ', SQL has ', coalesce({expected}::TEXT, 'null')"
+    return f"WHEN {differs} THEN concat(': {field.name} is ', {values})"

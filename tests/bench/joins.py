@@ -13,7 +13,7 @@ import numpy as np
 import processes
 from bench import Bench, Result
 from deployments import Deployment, compile_kernels, new_deployment
-from expected_rows import WrongRowsError, differences, query, select_list
+from expected_rows import WrongRowsError, describe_differences, query, read_table
 from join_pipelines import ORDERS, PAYMENTS
 
 from fluvial.avro.encoder import Encoder
@@ -136,9 +136,8 @@ def _checked_result(
     orders, payments = map(result_table, generate_events(count))
     expected_rows = query(EXPECTED, orders=orders, payments=payments)
     with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
-        rows = session.execute(f"SELECT {select_list(expected_rows[0])} FROM {table}")
-        stored_rows = [dict(zip(expected_rows[0], row, strict=True)) for row in rows]
-    if problem := differences(table, ("store", "window_start"), stored_rows, expected_rows):
+        stored_rows = read_table(session, table)
+    if problem := describe_differences(table, ("store", "window_start"), stored_rows, expected_rows):
         raise WrongRowsError(problem)
     note = f"all {len(expected_rows):,} rows equal SQL"
     return Result(

@@ -16,7 +16,7 @@ import processes
 import pyarrow as pa
 from bench import Bench, Result
 from deployments import Deployment, compile_kernels, new_deployment
-from expected_rows import WrongRowsError, differences, query, select_list
+from expected_rows import WrongRowsError, describe_differences, query, read_table
 from json_pipelines import ORDERS, SOURCE
 
 from fluvial.cassandra import connected
@@ -128,9 +128,8 @@ def _checked_result(
     count = bench.sizes.json_orders
     expected_rows = query(EXPECTED_SQL, orders=_orders(count))
     with connected(settings.cassandra, "read", keyspace=settings.cassandra.keyspace) as session:
-        rows = session.execute(f"SELECT {select_list(expected_rows[0])} FROM {table}")
-        stored_rows = [dict(zip(expected_rows[0], row, strict=True)) for row in rows]
-    if problem := differences(table, KEY, stored_rows, expected_rows):
+        stored_rows = read_table(session, table)
+    if problem := describe_differences(table, KEY, stored_rows, expected_rows):
         raise WrongRowsError(problem)
     note = f"all {len(expected_rows):,} rows equal SQL"
     return Result(name, count, usage.seconds, usage.cpu_seconds, usage.peak_mb, note, figures=figures)

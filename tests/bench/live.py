@@ -1,13 +1,11 @@
-"""Live traffic: the greatest number of series whose final rows are in Cassandra within five seconds.
+"""Live traffic: the time from the reading that closes a window until its final row is in Cassandra.
 
-The system runs once, and the number of series changes every minute: see `live_traffic`. Readings are sent in real time. Their
-clock is behind by up to an hour, so that the first step can start at once, and no step ends an hour.
+Readings are sent in real time: see `live_traffic`. Their clock is behind by up to an hour, so that the first step can start
+at once, shortly after the beginning of an hour.
 """
 
 import asyncio
-import math
 import time
-from collections.abc import Callable
 from datetime import date, timedelta
 from typing import Any
 
@@ -15,9 +13,10 @@ import flink_jobs
 import live_traffic as traffic
 import numpy as np
 import processes
+from backfill import warm_up_servers
 from bench import Bench, Result
 from deployments import Deployment, compile_kernels, new_deployment
-from live_traffic import CLOSING_SLOT, LIMIT_SECONDS, SLOT_MS, SLOTS_PER_STEP, Step, percentile
+from live_traffic import CLOSING_SLOT, SLOT_MS, SLOTS_PER_STEP, Step, percentile
 from processes import MeasuredFailedError, Service
 
 from fluvial.avro.encoder import Encoder
@@ -32,10 +31,14 @@ from fluvial.transport.publisher import Publisher
 SAMPLED_SERIES = 300
 SEND_EVERY_MS = 100
 POLL_SECONDS = 0.25
-# When a row is read, after it could be final. More polls would slow down a system that is close to its limit. Rows that are too
-# late are awaited too, so that the next step starts without a backlog.
-POLLS_SECONDS = (0.25, 0.5, 1.0, 1.4, 2.0, 2.8, 3.8, LIMIT_SECONDS - 0.2, 7.0, 10.0, 15.0, 22.0, 30.0, 45.0, 60.0)
-RECOVERY_SECONDS, RECOVERY_POLL_SECONDS = 40.0, 2.0
+# A row is read again after the longer of this time and this share of its wait. More polls would slow a slow system down further.
+ROW_POLL_SECONDS = 0.05
+ROW_POLL_SHARE = 0.15
+PATIENCE_SECONDS = 60.0
+RECOVERY_SECONDS = 40.0
+RECOVERY_POLL_SECONDS = 2.0
+MEDIAN = "median ms until a final row"
+P99 = "p99 ms until a final row"
 START_SECONDS = 180.0
 # A backlog is over when the system and Cassandra take less than this share of a core.
 IDLE_SHARE = 0.5
@@ -45,18 +48,20 @@ PROBES = np.arange(64) * 4 + 36_000_000
 
 def measure_fluvial(bench: Bench) -> Result:
     """`fluvial run`."""
+    warm_up_servers(bench)
     with new_deployment(bench, "live") as deployment:
         compile_kernels(bench, deployment, "shipped")
         with deployment.start("run") as service:
-            return _search(bench, "live" + bench.release.suffix, deployment, service)
+            return _measure(bench, deployment, service)
 
 
 def measure_flink(bench: Bench) -> Result:
     """Flink, with early rows and sensor_latest."""
+    warm_up_servers(bench)
     with new_deployment(bench, "live") as deployment:
         command = flink_jobs.sensors_command(bench, deployment.settings, "live", bench.sizes.flink_slots[-1])
         with processes.serve(command, deployment.log) as service:
-            return _search(bench, "flink-live", deployment, service)
+            return _measure(bench, deployment, service)
 
 
 class SensorRows:
@@ -108,7 +113,6 @@ class _Devices:
             self._encoder = Encoder(schema, registry.schema_id(f"{self._topic}-value", schema))
         hour_ms = (time.time_ns() // 1_000_000 - 3 * MINUTE_MS) // HOUR_MS * HOUR_MS
         self._step_start_ms = hour_ms + 2 * MINUTE_MS + traffic.STEP_OFFSET_MS
-        self._series = 0
 
     async def wait_for_start(self) -> None:
         """Return when readings in all partitions have become rows."""
@@ -134,15 +138,14 @@ class _Devices:
         sender_delay = await self._send_step(by_moment, started)
         self._service.require_running()
         cpu_seconds = self._service.cpu_seconds() - cpu_before
-        step = Step(series, await finals, await latest, cpu_seconds, self._service.peak_mb(), sender_delay)
-        self._step_start_ms, self._series = self._step_start_ms + MINUTE_MS, series
+        step = Step(await finals, await latest, cpu_seconds, sender_delay)
+        self._step_start_ms += MINUTE_MS
         return step
 
-    async def add_series(self, series: int) -> bool:
-        """Give each new series a reading in the window that the next step closes; return whether there are any."""
-        await self._send(np.arange(self._series, series), self._step_start_ms - 3 * SLOT_MS)
+    async def add_series(self, series: int) -> None:
+        """Give each series a reading in the window that the first step closes."""
+        await self._send(np.arange(series), self._step_start_ms - 3 * SLOT_MS)
         await self._publisher.flush()
-        return series > self._series
 
     async def _send_step(self, by_moment: I64, started: float) -> float:
         """Return by how many seconds the sending of a closing reading was delayed at most."""
@@ -169,12 +172,12 @@ class _Devices:
         """Return the seconds from the moment at which the closing reading is due to be sent, until the row was read."""
         due = started + (CLOSING_SLOT * SLOT_MS + _sent_ms(moment_ms)) / 1000
         window_start_ms = self._step_start_ms - traffic.STEP_OFFSET_MS - MINUTE_MS
-        for waited in POLLS_SECONDS:
-            if time.monotonic() < due + 1.5 * waited:  # otherwise, a later poll is due
-                await _sleep_until(due + waited)
-                if await self._rows.is_final(series, window_start_ms):
-                    return time.monotonic() - due
-        return math.inf
+        await _sleep_until(due)
+        while (waited := time.monotonic() - due) < PATIENCE_SECONDS:
+            await asyncio.sleep(max(ROW_POLL_SECONDS, ROW_POLL_SHARE * waited))
+            if await self._rows.is_final(series, window_start_ms):
+                return time.monotonic() - due
+        raise MeasuredFailedError(f"no final row after {PATIENCE_SECONDS:.0f} s; see {self._service.log}")
 
     async def _age_of_latest(self, series: int, moment_ms: int, started: float) -> float:
         """Return for how long sensor_latest has been outdated, just before the reading that closes the window."""
@@ -192,44 +195,39 @@ async def _sleep_until(instant: float) -> None:
     await asyncio.sleep(max(instant - time.monotonic(), 0))
 
 
-def _search(bench: Bench, name: str, deployment: Deployment, service: Service) -> Result:
-    first_series = bench.sizes.live_series.get(name, bench.sizes.live_series[""])
+def _measure(bench: Bench, deployment: Deployment, service: Service) -> Result:
     cassandra = deployment.settings.cassandra
     with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
-        steps = asyncio.run(_run_steps(bench, deployment, service, SensorRows(session), first_series))
-    summary = ", ".join(f"{step.series:,} {percentile(step.final_seconds, 99):.1f} s" for step in steps)
-    if not (passed := [step for step in steps if step.is_in_time]):
-        raise MeasuredFailedError(f"no step was in time ({summary}); start with fewer --live-series")
-    best = max(passed, key=lambda step: step.series)
-    figures = {
-        "series": best.series,
-        "median ms until a final row": 1000 * percentile(best.final_seconds, 50),
-        "p99 ms until a final row": 1000 * percentile(best.final_seconds, 99),
-        "p99 seconds that sensor_latest is outdated": percentile(best.latest_seconds, 99),
+        steps, figures = asyncio.run(_run_steps(bench, deployment, service, SensorRows(session)))
+    final_seconds = [seconds for step in steps for seconds in step.final_seconds]
+    latest_seconds = [seconds for step in steps for seconds in step.latest_seconds]
+    cpu_seconds = sum(step.cpu_seconds for step in steps)
+    figures |= {
+        "CPU seconds": cpu_seconds,
+        MEDIAN: 1000 * percentile(final_seconds, 50),
+        P99: 1000 * percentile(final_seconds, 99),
+        "greatest delay of the sender in ms": 1000 * max(step.sender_delay for step in steps),
+        "p99 seconds that sensor_latest is outdated": percentile(latest_seconds, 99),
     }
-    if failed := [step.series for step in steps if not step.is_in_time]:
-        figures["fewest series that were too late"] = min(failed)
-    note = f"{'' if failed else 'at least '}{best.series:,} series; p99 of the steps: {summary}"
-    events, seconds = best.series * SLOTS_PER_STEP, SLOTS_PER_STEP * SLOT_MS / 1000
-    return Result(name, events, seconds, best.cpu_seconds, best.peak_mb, note, figures=figures)
+    series = bench.sizes.live_series
+    slots = len(steps) * SLOTS_PER_STEP
+    note = f"{series:,} series, {len(final_seconds):,} rows watched"
+    return Result("", series * slots, slots * SLOT_MS / 1000, cpu_seconds, service.peak_mb(), note, figures=figures)
 
 
 async def _run_steps(
-    bench: Bench, deployment: Deployment, service: Service, rows: SensorRows, series: int
-) -> list[Step]:
-    steps: list[Step] = []
+    bench: Bench, deployment: Deployment, service: Service, rows: SensorRows
+) -> tuple[list[Step], dict[str, float]]:
+    """Return the steps, and what the servers have used during them."""
     async with Publisher(deployment.settings.kafka) as publisher:
         devices = _Devices(deployment, service, publisher, rows)
         await devices.wait_for_start()
-        for _ in range(bench.sizes.live_steps):
-            # New series cause work only once, such as their rows in the catalogue.
-            if await devices.add_series(series) or not steps[-1].is_in_time:
-                await _wait_until_idle(bench, service)
-            with bench.server_usage() as servers:
-                steps.append(await devices.run_step(series))
-            _report(steps[-1], servers, bench.echo)
-            series = traffic.next_series(steps)
-    return steps
+        # New series cause work only once, such as their rows in the catalogue.
+        await devices.add_series(bench.sizes.live_series)
+        await _wait_until_idle(bench, service)
+        with bench.server_usage() as servers:
+            steps = [await devices.run_step(bench.sizes.live_series) for _ in range(bench.sizes.live_minutes)]
+    return steps, servers
 
 
 async def _wait_until_idle(bench: Bench, service: Service) -> None:
@@ -241,14 +239,3 @@ async def _wait_until_idle(bench: Bench, service: Service) -> None:
             await asyncio.sleep(RECOVERY_POLL_SECONDS)
         if service.cpu_seconds() - before + servers["CPU seconds of Cassandra"] < IDLE_SHARE * RECOVERY_POLL_SECONDS:
             return
-
-
-def _report(step: Step, servers: dict[str, float], echo: Callable[[str], None]) -> None:
-    median, p99 = (percentile(step.final_seconds, percent) for percent in (50, 99))
-    echo(
-        f"  {step.series:,} series: {'in time' if step.is_in_time else 'TOO LATE'}, median {median:.1f} s, p99 {p99:.1f} s; "
-        f"sensor_latest outdated for {percentile(step.latest_seconds, 99):.0f} s; CPU seconds {step.cpu_seconds:.0f}, "
-        f"Kafka {servers['CPU seconds of Kafka']:.0f}, Cassandra {servers['CPU seconds of Cassandra']:.0f}, "
-        f"withheld by the host {servers['CPU seconds that the host withheld']:.0f}; "
-        f"{step.peak_mb:,.0f} MB; sender up to {step.sender_delay:.1f} s behind"
-    )

@@ -5,6 +5,7 @@ import subprocess
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from environments import UnavailableError
@@ -19,7 +20,7 @@ ENVIRONMENT = {"OPENBLAS_NUM_THREADS": "1", "OMP_NUM_THREADS": "1", "PYTHONUNBUF
 NOT_INHERITED = ("NUMBA_CACHE", "PYTHONDONTWRITEBYTECODE", "FLUVIAL_CONFIG", "FLUVIAL_CLUSTER_DIR")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Release:
     """The folder with an installation's commands; ``suffix`` is added to the names of its results."""
 
@@ -37,6 +38,14 @@ class Release:
         if self.suffix == OTHER:
             return [str(self.python), str(Path(__file__).with_name("measured_release.py"))]
         return [str(self.commands / "fluvial")]
+
+    @cached_property
+    def can_bulk_load(self) -> bool:
+        """Whether it has the setting ``cassandra.bulk_load``, which older releases would refuse."""
+        if self.suffix != OTHER:
+            return True
+        probe = "from fluvial.settings import CassandraSettings; CassandraSettings().bulk_load"
+        return subprocess.run([self.python, "-c", probe], capture_output=True, check=False).returncode == 0
 
     def environment(self, settings: Settings) -> dict[str, str]:
         """Return the complete environment of a command. Defaults are left out, because releases have their own."""

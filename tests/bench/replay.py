@@ -5,7 +5,8 @@ The time runs from the start of the process to its end. The backfill before it i
 
 import re
 
-from backfill import START, filled_deployment
+from backfill import choose_input, filled_deployment
+from backfill_inputs import START
 from bench import Bench, Result
 from expected_rows import WrongRowsError
 
@@ -19,7 +20,7 @@ def measure_replay(bench: Bench) -> Result:
     Raises:
         WrongRowsError: the replay has other rows than the backfill.
     """
-    with filled_deployment(bench) as deployment:
+    with filled_deployment(bench, choose_input(bench)) as deployment:
         deployment.run("run", "--until-caught-up")
         dry_run = deployment.run(*REPLAY, "--dry-run")
         with bench.server_usage() as figures:

@@ -1,67 +1,12 @@
-"""The results as a table and as ``bench.json``, and the performance targets."""
+"""The results as a table and as ``bench.json``."""
 
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-from bench import Result
-from releases import OTHER
+from bench import Result, Results
 
-Results = Mapping[str, Result]
 BASE = "worker-1k"
 NAME_WIDTH, WIDTH = 22, 14
-
-
-@dataclass(frozen=True, slots=True)
-class Target:
-    """A performance target: ``figure`` of the rows in ``needs`` must be at least ``at_least`` and at most ``at_most``."""
-
-    text: str
-    needs: tuple[str, ...]
-    figure: Callable[[Results], float]
-    at_least: float = 0.0
-    at_most: float = float("inf")
-
-    def holds(self, results: Results) -> bool:
-        """Return whether the target is met."""
-        return self.at_least <= self.figure(results) <= self.at_most
-
-
-def _faster(name: str, other: str, times: float) -> Target:
-    return Target(
-        f"{name} ÷ {other}",
-        (name, other),
-        lambda results: results[name].events_per_second / results[other].events_per_second,
-        at_least=times,
-    )
-
-
-def _cheaper(name: str, other: str, times: float) -> Target:
-    return Target(
-        f"{name} ÷ {other}, per CPU second",
-        (name, other),
-        lambda results: results[name].events_per_cpu_second / results[other].events_per_cpu_second,
-        at_least=times,
-    )
-
-
-def _largest_process(results: Results) -> float:
-    return max(mb for name, mb in results["backfill"].figures.items() if name.startswith("peak MB of process"))
-
-
-# The ratios to another release are meant for commit 2a48da6.
-_GAINS = {"backfill": 6, "live": 2.5, "replay": 3, "gateway-ndjson": 3, "gateway-avro": 2}
-_WORKERS = {"worker-long": "flink-long", "worker-100k-long": "flink-100k-long"}
-TARGETS = (
-    *(_faster(name, name + OTHER, times) for name, times in _GAINS.items()),
-    Target("backfill, MB of the largest process", ("backfill",), _largest_process, at_most=1_000),
-    _faster("backfill", "flink-backfill", 3),
-    _faster("live", "flink-live", 3),
-    *(_faster(worker, flink, 2.5) for worker, flink in _WORKERS.items()),
-    *(_cheaper(worker, flink, 3) for worker, flink in _WORKERS.items()),
-    _faster("lookup-1k", BASE, 0.7),
-    _faster("lookup-1m", "1m-keys", 0.7),
-)
 
 
 def as_json(results: Results, skipped: Mapping[str, str]) -> list[dict[str, Any]]:
@@ -114,18 +59,6 @@ def table(results: Sequence[Result], base: Result | None) -> str:
         cells += [_short(_ratio(r.events_per_second, wall)), _short(_ratio(r.events_per_cpu_second, cpu))]
         cells += [f"{r.whole.events_per_second:,.0f}", f"{r.whole.events_per_cpu_second:,.0f}"] if r.whole else ["", ""]
         lines.append((r.name.ljust(NAME_WIDTH) + "".join(c.rjust(WIDTH) for c in cells) + f"  {r.note}").rstrip())
-    return "\n".join(lines)
-
-
-def targets(results: Results) -> str:
-    """Return one line per target whose rows were measured."""
-    lines = []
-    for target in TARGETS:
-        if all(name in results for name in target.needs):
-            bound = f"≥ {target.at_least:,.10g}" if target.at_least else f"≤ {target.at_most:,.10g}"
-            lines.append(
-                f"{'met   ' if target.holds(results) else 'MISSED'}  {target.text}: {target.figure(results):,.4g} ({bound})"
-            )
     return "\n".join(lines)
 
 

@@ -20,13 +20,16 @@ import report
 from bench import Bench, Result, Sizes, median_result
 from cases import CASES, SUITES
 from environments import UnavailableError
+from page_tables import format_tables
 from releases import ROOT, THIS_RELEASE, Release, other_release
+from targets import check_targets
 
 QUICK = Sizes(
     events=1_000_000,
     backfill_events=1_000_000,
-    live_steps=1,
-    nexmark_bids=500_000,
+    backfill_sensors=1_000,
+    warm_up_events=0,
+    nexmark_events=100_000,
     join_events=1_000_000,
     json_orders=1_000_000,
     view_records=1_000_000,
@@ -62,7 +65,7 @@ def main() -> int:
         bench.close()
     print(f"\n{_machine()}\n{sizes}\n")
     print(report.table(list(results.values()), results.get(report.BASE)))
-    print(f"\n{report.targets(results)}")
+    print(f"\n{format_tables(results)}\n\n{check_targets(results)}")
     print(*(f"no result of {name}: {reason}" for name, reason in skipped.items()), f"wrote {options.json}", sep="\n")
     return int(has_failed)
 
@@ -112,7 +115,7 @@ def _options() -> argparse.Namespace:
     add("--costs", dest="suite", action="store_const", const="costs", help="the same as --suite costs")
     add("--only", metavar="NAME,NAME", help=f"only measure these cases: {', '.join(CASES)}")
     add("--against", metavar="PATH|REVISION", help="also measure another release, in turns, as NAME@other")
-    add("--repeats", type=_positive, help="runs of each case (default: 3 of short ones, otherwise 1)")
+    add("--repeats", type=_positive, help="runs of each case (default: 3 of short ones, 2 of backfills, otherwise 1)")
     add("--cluster", type=Path, metavar="FOLDER", help="use the running servers of this .fluvial folder")
     add("--prepare", action="store_true", help="only fill the input topics, which are kept for later runs")
     add("--json", type=Path, default=ROOT / "build" / "bench.json", help="file of the results (build/bench.json)")
@@ -122,14 +125,10 @@ def _options() -> argparse.Namespace:
     )
     add("--backfill-events", type=_positive, help=f"events of the backfill ({usual.backfill_events:,})")
     add("--backfill-sensors", type=_positive, help=f"its sensors, of four series each ({usual.backfill_sensors:,})")
-    add(
-        "--live-series",
-        type=_series_by_case,
-        metavar="N,NAME=N",
-        help=f"series at the start of the search, of all live cases or of one ({usual.live_series['']:,})",
-    )
-    add("--live-steps", type=_positive, help=f"steps of that search, a minute each ({usual.live_steps})")
-    add("--nexmark-bids", type=_positive, help=f"bids of Nexmark ({usual.nexmark_bids:,})")
+    add("--warm-up-events", type=_count, help=f"events that warm the servers up, or 0 ({usual.warm_up_events:,})")
+    add("--live-series", type=_positive, help=f"series of live traffic ({usual.live_series:,})")
+    add("--live-minutes", type=_positive, help=f"its duration ({usual.live_minutes})")
+    add("--nexmark-events", type=_positive, help=f"persons, auctions and bids of Nexmark ({usual.nexmark_events:,})")
     add("--join-events", type=_positive, help=f"orders and payments of the stream join ({usual.join_events:,})")
     add("--json-orders", type=_positive, help=f"records of the JSON topic ({usual.json_orders:,})")
     add(
@@ -151,11 +150,8 @@ def _numbers(text: str) -> tuple[int, ...]:
     return tuple(map(_positive, text.split(",")))
 
 
-def _series_by_case(text: str) -> dict[str, int]:
-    series = {name: _positive(number) for name, _, number in (item.rpartition("=") for item in text.split(","))}
-    if unknown := [name for name in series if name and name.partition("@")[0] not in CASES]:
-        raise argparse.ArgumentTypeError(f"{unknown[0]} is no case; use live, live@other or flink-live")
-    return {**Sizes().live_series, **series}
+def _count(text: str) -> int:
+    return 0 if text == "0" else _positive(text)
 
 
 def _machine() -> str:

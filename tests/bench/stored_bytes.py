@@ -17,8 +17,10 @@ def topic_bytes(cluster: LocalCluster, topic: str) -> int:
     return sum(segment.stat().st_size for folder in partitions for segment in folder.glob("*.log"))
 
 
-def flush(bench: Bench, keyspace: str) -> None:
-    """Make Cassandra write the memtables of a keyspace to files.
+def flush_and_compact(bench: Bench, keyspace: str) -> float | None:
+    """Make Cassandra write the memtables of a keyspace to files, and wait for the compactions that are due.
+
+    Return the seconds; None for a node without management beans, such as that of the tests.
 
     Raises:
         MeasuredFailedError: the node cannot be asked.
@@ -28,6 +30,7 @@ def flush(bench: Bench, keyspace: str) -> None:
     done = subprocess.run([*command, port, keyspace], capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise MeasuredFailedError(f"cannot flush {keyspace}: {done.stderr[:500]}")
+    return float(done.stdout) if done.stdout else None
 
 
 def table_bytes(cluster: LocalCluster, keyspace: str, table: str) -> int:

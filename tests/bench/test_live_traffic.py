@@ -1,26 +1,5 @@
-import math
-
 import numpy as np
-import pytest
-from live_traffic import SLOT_MS, Step, key_of, next_series, percentile, readings
-
-
-def step(series: int, seconds: float) -> Step:
-    return Step(series, [seconds], [0.0], 1.0, 1.0)
-
-
-@pytest.mark.parametrize(
-    ("steps", "series"),
-    [
-        ([step(100, 0.5)], 200),
-        ([step(100, 0.5), step(200, 4.0)], 250),
-        ([step(100, math.inf)], 50),
-        ([step(100, 0.5), step(400, 5.1)], 200),
-        ([step(100, 0.5), step(1_600, 9.0), step(400, 6.0)], 200),
-    ],
-)
-def test_the_search_encloses_the_limit(steps: list[Step], series: int) -> None:
-    assert next_series(steps) == series
+from live_traffic import SLOT_MS, key_of, percentile, readings
 
 
 def test_one_row_in_a_hundred_may_be_late() -> None:

@@ -1,6 +1,8 @@
 import report
-from bench import Result
+from bench import Result, median_result
+from page_tables import format_tables
 from spans import Span
+from targets import check_targets
 
 WORKER = Result("worker-1k", 2_000_000, 1.0, 1.0, 400.0)
 FAUST = Result("faust", 10_000, 2.0, 2.0, 80.0, "a note")
@@ -44,19 +46,38 @@ def test_no_ratio_without_the_worker() -> None:
 
 
 def test_only_targets_of_measured_rows_are_checked() -> None:
-    text = report.targets(results(Result("replay", 400, 1.0, 1.0, 1.0), Result("replay@other", 100, 1.0, 1.0, 1.0)))
+    text = check_targets(
+        results(Result("backfill-late", 90, 1.0, 1.0, 1.0), Result("backfill-long", 100, 1.0, 1.0, 1.0))
+    )
 
-    assert text == "met     replay ÷ replay@other: 4 (≥ 3)"
+    assert text == "met     backfill-late ÷ backfill-long: 0.9 (≥ 0.8)"
 
 
 def test_missed_targets_are_reported() -> None:
     peaks = {"peak MB of process 1": 300.0, "peak MB of process 2": 1_001.0}
-    backfill = Result("backfill", 200, 1.0, 1.0, 1_301.0, figures=peaks)
+    backfill = Result("backfill", 150, 1.0, 1.0, 1_301.0, figures=peaks)
 
-    text = report.targets(results(backfill, Result("flink-backfill", 100, 1.0, 1.0, 1.0)))
+    text = check_targets(results(backfill, Result("flink-backfill", 100, 1.0, 1.0, 1.0)))
 
     assert "MISSED  backfill, MB of the largest process: 1,001 (≤ 1,000)" in text
-    assert "MISSED  backfill ÷ flink-backfill: 2 (≥ 3)" in text
+    assert "MISSED  backfill ÷ flink-backfill: 1.5 (≥ 2)" in text
+
+
+def test_both_of_two_runs_count() -> None:
+    slow = Result("live", 100, 1.0, 1.0, 10.0, figures={"ms": 500})
+    fast = Result("live", 100, 0.5, 1.0, 30.0, figures={"ms": 300})
+
+    median = median_result([slow, fast])
+
+    assert (median.events_per_second, median.peak_mb, median.figures) == (150, 20, {"ms": 400})
+
+
+def test_the_page_gets_rounded_tables_of_the_measured_cases() -> None:
+    assert format_tables(results(Result("flink-long", 1_234_567, 1.0, 2.0, 432.1), FAUST)).splitlines() == [
+        "| program | events/s | per CPU second | peak MB |",
+        "|---|---|---|---|",
+        "| Flink 2.3, 1,000 sensors | 1,230,000 | 617,000 | 432 |",
+    ]
 
 
 def test_row_contains_rates_with_warm_up() -> None:

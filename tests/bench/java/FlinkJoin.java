@@ -60,7 +60,7 @@ public final class FlinkJoin {
     List<String> columns = List.copyOf(result.getResolvedSchema().getColumnNames());
     tables
         .toChangelogStream(result)
-        .map(new FlinkNexmark.Upserts())
+        .map(new Upserts())
         .sinkTo(new CassandraSink(job, List.of(new CassandraSink.Table(args[Job.ARGUMENTS + 1], 1, 2, columns)), 0));
     environment.execute();
     System.exit(0);

@@ -31,7 +31,7 @@ public final class FlinkJson {
     List<String> columns = List.copyOf(result.getResolvedSchema().getColumnNames());
     tables
         .toDataStream(result)
-        .map(new FlinkNexmark.Upserts())
+        .map(new Upserts())
         .sinkTo(new CassandraSink(job, List.of(new CassandraSink.Table(args[Job.ARGUMENTS], 1, 2, columns)), 0));
     environment.execute();
     System.exit(0);

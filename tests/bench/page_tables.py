@@ -1,0 +1,87 @@
+"""The results as the Markdown tables of docs/benchmarks.md."""
+
+from collections.abc import Callable, Mapping, Sequence
+from operator import attrgetter
+
+import backfill
+import live
+import worker_start
+from bench import Result, Results
+
+Columns = Mapping[str, Callable[[Result], float | None]]
+
+
+def _figure(name: str) -> Callable[[Result], float | None]:
+    return lambda result: result.figures.get(name)
+
+
+RATE: Columns = {"events/s": attrgetter("events_per_second")}
+MEMORY: Columns = {"peak MB": attrgetter("peak_mb")}
+CPU: Columns = {
+    "CPU seconds": attrgetter("cpu_seconds"),
+    "of Cassandra": _figure("CPU seconds of Cassandra"),
+    "of Kafka": _figure("CPU seconds of Kafka"),
+}
+# For each table: the labels of its rows by case, and its columns by title.
+TABLES: Sequence[tuple[Mapping[str, str], Columns]] = (
+    (
+        {
+            "backfill": "**fluvial**",
+            "backfill-cql": "fluvial without `cassandra.bulk_load`",
+            "flink-backfill": "Flink 2.3",
+            "clickhouse-backfill": "ClickHouse 25.8, into its own tables",
+            "backfill-disorder": "fluvial, twice the disorder and duplicates",
+            "backfill-long": "fluvial, fewer sensors for 2¾ hours",
+            "backfill-late": "the same, 1 % of the events an hour late",
+        },
+        {
+            **RATE,
+            "without the start": _figure("events/s from then on"),
+            "with flush and compaction": _figure(backfill.SETTLED_RATE),
+            **CPU,
+            **MEMORY,
+        },
+    ),
+    (
+        {"live": "**fluvial**", "flink-live": "Flink 2.3"},
+        {"median, ms": _figure(live.MEDIAN), "99th percentile, ms": _figure(live.P99), **CPU, **MEMORY},
+    ),
+    (
+        {"start": "`fluvial worker`"},
+        {name: _figure(name) for name in (worker_start.UNTIL_READING, worker_start.UNTIL_ROW)},
+    ),
+    (
+        {
+            "worker-long": "**fluvial**, 1,000 sensors",
+            "flink-long": "Flink 2.3, 1,000 sensors",
+            "worker-100k-long": "**fluvial**, 100,000 sensors",
+            "flink-100k-long": "Flink 2.3, 100,000 sensors",
+        },
+        {**RATE, "per CPU second": attrgetter("events_per_cpu_second"), **MEMORY},
+    ),
+)
+
+
+def format_tables(results: Results) -> str:
+    """Return the tables of which any case was measured."""
+    tables = []
+    for labels, columns in TABLES:
+        rows = [
+            [label, *(_format_figure(read(results[case])) for read in columns.values())]
+            for case, label in labels.items()
+            if case in results
+        ]
+        tables.append(_format_table(["program", *columns], rows))
+    return "\n\n".join(filter(None, tables))
+
+
+def _format_table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    if not rows:
+        return ""
+    header, *lines = (f"| {' | '.join(cells)} |" for cells in (titles, *rows))
+    return "\n".join([header, "|" + "---|" * len(titles), *lines])
+
+
+def _format_figure(figure: float | None) -> str:
+    """Round to three digits: runs differ by more than that."""
+    return "" if figure is None else f"{float(f'{figure:.3g}'):,.0f}"

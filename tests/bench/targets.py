@@ -1,0 +1,79 @@
+"""The performance targets, and whether results meet them."""
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+import live
+import worker_start
+from bench import Results
+
+
+@dataclass(frozen=True, slots=True)
+class Target:
+    """``figure`` of the results in ``needs`` must be at least ``at_least`` and at most ``at_most``."""
+
+    text: str
+    needs: tuple[str, ...]
+    figure: Callable[[Results], float]
+    at_least: float = 0.0
+    at_most: float = math.inf
+
+    def describe(self, results: Results) -> str:
+        """Return a line with the verdict, the figure and its bound."""
+        figure = self.figure(results)
+        verdict = "met   " if self.at_least <= figure <= self.at_most else "MISSED"
+        bound = f"≥ {self.at_least:,.10g}" if self.at_least else f"≤ {self.at_most:,.10g}"
+        return f"{verdict}  {self.text}: {float(f'{figure:.4g}'):,.10g} ({bound})"
+
+
+def _faster(name: str, other: str, times: float) -> Target:
+    return Target(
+        f"{name} ÷ {other}",
+        (name, other),
+        lambda results: results[name].events_per_second / results[other].events_per_second,
+        at_least=times,
+    )
+
+
+def _cheaper(name: str, other: str, times: float) -> Target:
+    return Target(
+        f"{name} ÷ {other}, per CPU second",
+        (name, other),
+        lambda results: results[name].events_per_cpu_second / results[other].events_per_cpu_second,
+        at_least=times,
+    )
+
+
+def _at_most(name: str, figure: str, limit: float) -> Target:
+    return Target(f"{name}, {figure}", (name,), lambda results: results[name].figures[figure], at_most=limit)
+
+
+def _find_largest_process(results: Results) -> float:
+    return max(mb for name, mb in results["backfill"].figures.items() if name.startswith("peak MB of process"))
+
+
+def _compare_p99(results: Results) -> float:
+    return results["live"].figures[live.P99] / results["flink-live"].figures[live.P99]
+
+
+_WORKERS = {"worker-long": "flink-long", "worker-100k-long": "flink-100k-long"}
+TARGETS = (
+    _faster("backfill", "flink-backfill", 2),
+    _faster("backfill", "clickhouse-backfill", 1.2),
+    _faster("backfill-disorder", "backfill", 0.8),
+    _faster("backfill-late", "backfill-long", 0.8),
+    Target("backfill, MB of the largest process", ("backfill",), _find_largest_process, at_most=1_000),
+    _at_most("live", live.MEDIAN, 400),
+    Target("live ÷ flink-live, 99th percentile", ("live", "flink-live"), _compare_p99, at_most=1),
+    _at_most("start", worker_start.UNTIL_READING, 3_000),
+    *(_faster(worker, flink, 2.5) for worker, flink in _WORKERS.items()),
+    *(_cheaper(worker, flink, 3) for worker, flink in _WORKERS.items()),
+    _faster("lookup-1k", "worker-1k", 0.7),
+    _faster("lookup-1m", "1m-keys", 0.7),
+)
+
+
+def check_targets(results: Results) -> str:
+    """Return one line per target whose cases were measured."""
+    return "\n".join(target.describe(results) for target in TARGETS if set(target.needs) <= set(results))
