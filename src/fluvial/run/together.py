@@ -31,6 +31,9 @@ from fluvial.transport.publisher import Publisher
 log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.2
+# The offsets of this process are known without a request, so they are checked more often.
+OWN_POLL_SECONDS = 0.05
+OWN_POLLS_PER_REPORT = 20
 # While the worker has so many records of a pipeline left to read, the sink collects its rows.
 BACKFILL_RECORDS = 200_000
 
@@ -138,7 +141,7 @@ async def _caught_up(
     settings: Settings, progress: GroupProgress, worker: Worker, sink: Sink, topics: set[str], report: ReportProgress
 ) -> None:
     # Open windows are published last. They belong into the same batches as the other rows of their keys.
-    sink.expects_more = lambda topic: not _has_corrections(worker)
+    sink.expects_more = lambda topic: not _is_correcting_alerts(worker)
     await worker.assigned.wait()
     await worker.lookup_marker.mark_new_versions()
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
@@ -183,12 +186,9 @@ async def _caught_up(
     log.info("caught up: everything that was in the topics is in Cassandra")
 
 
-def _has_corrections(worker: Worker) -> bool:
-    """Return whether repairs or corrections of alerts are pending. They read rows, so the sink must not hold any back."""
-    return any(
-        pending_corrections(stage) or any(repairs.pending for repairs in stage.repairs.values())
-        for stage in worker.stages.values()
-    )
+def _is_correcting_alerts(worker: Worker) -> bool:
+    """Return whether corrections of alerts are pending. Unlike repairs, they read rows, so the sink must not hold any back."""
+    return any(map(pending_corrections, worker.stages.values()))
 
 
 async def _wait_for_no_lag(
@@ -206,14 +206,33 @@ async def _wait_for_no_lag(
     ends = None
     while True:
         positions = await asyncio.to_thread(group_positions)
-        offsets = own_offsets()
-        lag = sum(max(p.end - max(offsets.get(TP(p.topic, p.partition), p.committed), p.begin), 0) for p in positions)
+        lag = _count_lag(positions, own_offsets())
         report(ProgressStep(name, f"{lag:,} records to go" if lag else "ready: caught up"))
         seen = {(p.topic, p.partition): p.end for p in positions}
         if lag == 0 and seen == ends:
             return
         ends = seen if lag == 0 else None
         if lag:
-            await asyncio.sleep(POLL_SECONDS)
+            await _wait_for_progress(positions, own_offsets)
         elif finish is not None:
             await finish()
+
+
+async def _wait_for_progress(positions: Sequence[GroupPosition], own_offsets: Callable[[], Mapping[TP, int]]) -> None:
+    """Return when Kafka should be asked again: as soon as this process has reached the ends, or for the next report."""
+    if not _count_own_lag(positions, own_offsets()):
+        await asyncio.sleep(POLL_SECONDS)
+    for _ in range(OWN_POLLS_PER_REPORT):
+        if not _count_own_lag(positions, own_offsets()):
+            return
+        await asyncio.sleep(OWN_POLL_SECONDS)
+
+
+def _count_own_lag(positions: Sequence[GroupPosition], own_offsets: Mapping[TP, int]) -> int:
+    return _count_lag([at for at in positions if TP(at.topic, at.partition) in own_offsets], own_offsets)
+
+
+def _count_lag(positions: Sequence[GroupPosition], own_offsets: Mapping[TP, int]) -> int:
+    return sum(
+        max(at.end - max(own_offsets.get(TP(at.topic, at.partition), at.committed), at.begin), 0) for at in positions
+    )

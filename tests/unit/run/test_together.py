@@ -5,11 +5,14 @@ from types import SimpleNamespace
 import pytest
 from faust.types import TP
 
+from fluvial import Declaration
 from fluvial.diagnostics.progress import no_report
 from fluvial.plan.graph import Catalog
-from fluvial.run.together import BACKFILL_RECORDS, _should_collect, _wait_for_no_lag
-from fluvial.stream_apps.shipped import DECLARATION
+from fluvial.run import together
+from fluvial.run.together import BACKFILL_RECORDS, _is_correcting_alerts, _should_collect, _wait_for_no_lag
+from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.transport.groups import GroupPosition
+from support.repairs import SteppedWorker
 
 PIPELINES = {pipeline.result_topic: pipeline for pipeline in Catalog((DECLARATION,)).pipelines}
 
@@ -31,7 +34,8 @@ def test_rows_are_collected_only_while_the_worker_is_behind(unread, is_behind, c
     assert sorted(PIPELINES[topic].name for topic in topics) == collected
 
 
-async def test_a_bounded_run_waits_for_copies_that_are_still_being_published():
+async def test_a_bounded_run_waits_for_copies_that_are_still_being_published(monkeypatch):
+    monkeypatch.setattr(together, "OWN_POLL_SECONDS", 0)
     copies = TP("copies", 0)
     ends, processed, polls = {copies: 0}, {copies: 0}, []
 
@@ -47,3 +51,27 @@ async def test_a_bounded_run_waits_for_copies_that_are_still_being_published():
     await _wait_for_no_lag(positions, lambda: processed, "worker", no_report, finish)
 
     assert processed == ends == {copies: 5}
+
+
+async def test_kafka_is_not_asked_again_while_this_process_works_towards_the_known_ends(monkeypatch):
+    monkeypatch.setattr(together, "OWN_POLL_SECONDS", 0)
+    events = TP("events", 0)
+    offsets = iter(range(10))
+    requests = []
+
+    def positions():
+        requests.append(events)
+        return [GroupPosition(*events, committed=-1, begin=0, end=10)]
+
+    await _wait_for_no_lag(positions, lambda: {events: next(offsets, 10)}, "worker", no_report)
+
+    assert len(requests) == 3  # one at the start, and two that confirm the end
+
+
+def test_pending_repairs_do_not_keep_the_sink_from_collecting_rows():
+    worker = SteppedWorker(Declaration((SENSOR_MINUTE,)))
+    reading = {"sensor_id": "a", "site": "", "metric": "m", "value": 1.0}
+    worker.send([reading | {"event_time": time} for time in (0, 600_000, 1)])
+
+    assert worker.ledger("sensor_minute")["repair_pending"] == 1
+    assert not _is_correcting_alerts(worker)
