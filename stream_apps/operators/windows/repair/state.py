@@ -29,7 +29,7 @@ from fluvial.stream_apps.operators.windows.repair.recompute import WindowRecompu
 from fluvial.stream_apps.repair.index import TimeIndex
 from fluvial.stream_apps.repair.protocol import Correction, Job, Outcome
 from fluvial.stream_apps.repair.queue import RepairQueue, first_offset_of
-from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, find, hash_keys
+from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, KeyTimes, combine, find, hash_keys
 from fluvial.stream_apps.repair.slices import Requests, SliceReader, Surroundings
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction, row_groups
 
@@ -62,6 +62,8 @@ class WindowRepairs(RepairQueue):
         self._baselines = BaselineHistory(aggregation) if has_long_memory(self._pipeline) else None
         self._previews = previews
         self._has_waiting_entries = False
+        # The `_entry_codes` of the waiting entries that have been repaired since the last batch.
+        self._up_to_date = np.zeros(0, np.int64)
         self._gate = gate
         # The number of known keys before each batch that brought new ones, and its first offset.
         self._births: list[tuple[int, int]] = []
@@ -79,6 +81,7 @@ class WindowRepairs(RepairQueue):
             self._index.advance(first_offset, first_offset, is_unread=False)
             self._lacks_index = False
         super().note_batch(records, batch)
+        self._up_to_date = np.zeros(0, np.int64)
         if self._aggregation.key_count > self._key_count and self._index.unread_from:
             self._births.append((self._key_count, first_offset))
             self._key_count = self._aggregation.key_count
@@ -123,7 +126,8 @@ class WindowRepairs(RepairQueue):
         is_outdated = np.zeros(len(keys), np.bool_)
         for entries in (self._entries, self._taken):
             woken = np.flatnonzero(find(distinct_keys, entries["key"]) >= 0)
-            entries["is_due"][woken] = 1
+            # Without new records, another repair would only publish the same rows again.
+            entries["is_due"][woken] |= ~np.isin(_entry_codes(entries[woken]), self._up_to_date)
             corrected = KeyRanges(entries["key"][woken], entries["first"][woken], entries["reach"][woken])
             is_outdated |= corrected.overlap(keys, starts, ends - 1)
         return is_outdated
@@ -205,6 +209,9 @@ class WindowRepairs(RepairQueue):
     def settle(self, job: Job, outcome: Outcome) -> None:
         woken_keys = self._taken["key"][self._taken["is_due"] == 1]
         outcome.remaining["is_due"] |= np.isin(outcome.remaining["key"], woken_keys)
+        if job.index.end == self._index.end:
+            waiting = outcome.remaining[outcome.remaining["is_due"] == 0]
+            self._up_to_date = np.append(self._up_to_date, _entry_codes(waiting))
         super().settle(job, outcome)
         # The events of an open window count as repaired, although its final row may turn out to be beyond repair.
         lost = outcome.unrepairable
@@ -299,6 +306,11 @@ class WindowRepairs(RepairQueue):
 
     def _load_entries(self, arrays: Mapping[str, NDArray[Any]]) -> Table:
         return pending.load_entries(arrays, "pending")
+
+
+def _entry_codes(entries: Table) -> I64:
+    """Return a hash of the key of each waiting entry, and of the times of its corrected rows."""
+    return combine(combine(entries["key"], entries["first"]), entries["reach"])
 
 
 def _outdated_from(keys: I64, entries: Table) -> I64:

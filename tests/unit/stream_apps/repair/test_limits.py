@@ -27,6 +27,7 @@ from fluvial import (
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
 from fluvial.diagnostics.metrics import REPAIR_PENDING, REPAIRS
+from fluvial.engine.flush import Flush, FlushReason
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.graph import Catalog
@@ -447,3 +448,20 @@ def test_the_topic_of_a_rollup_keeps_its_rows_one_window_longer() -> None:
         int(specs[name].config["retention.ms"]) // HOUR_MS for name in ("iot.readings", "fluvial.days.repartition")
     ]
     assert hours == [168, 192]
+
+
+def test_an_open_window_is_only_repaired_again_after_new_records() -> None:
+    day = replace(HOURS, window=Tumbling(DAY_MS), identity=("value",), identity_ms=HOUR_MS, early_ms=0)
+    worker = SteppedWorker(Declaration((day,)))
+    worker.send(readings([0, 300, 5]))
+    worker.repair()
+    (stage,) = (stage for stage in worker.stages.values() if stage.records)
+
+    assert not stage.flush(Flush(FlushReason.END_OF_RUN)).rows
+    worker.repair()
+    assert (rows(worker), worker.read_offsets) == ({0: 3}, 3)
+
+    worker.send(readings([301]))
+    assert not stage.flush(Flush(FlushReason.END_OF_RUN)).rows
+    worker.repair()
+    assert (rows(worker), worker.read_offsets) == ({0: 4}, 7)
