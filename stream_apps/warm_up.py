@@ -40,6 +40,7 @@ from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.matching import join_events, left_events, right_events
 from fluvial.stream_apps.placement import Partitioning, key_fields
+from fluvial.stream_apps.repair.ranges import compile_search
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.fetch import compile_kernels
@@ -74,6 +75,7 @@ def compile_declared(catalog: Catalog) -> None:
     _warm_up_plans(catalog, catalog.plans())
     compile_kernels()
     compile_partitioner()
+    compile_search()
 
 
 def try_pipelines(catalog: Catalog, pipelines: Collection[PlannedPipeline]) -> None:

@@ -183,6 +183,7 @@ class Worker:
             settled=self._note_repair,
             fail_stop=self.app.fail_stop,
             clock=clients.clock,
+            is_live=lambda: self.is_live,
         )
         self._repairs = None if services.repair_log is None else RepairService(host, services.repair_log)
         self._is_repairing = False

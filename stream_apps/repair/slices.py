@@ -40,6 +40,20 @@ class StartRange:
     is_kept: bool = False
 
 
+class DecodingCache:
+    """Keeps the last decoded batch for the other jobs that get the same records; see `shared_reads`."""
+
+    def __init__(self) -> None:
+        self._last: tuple[RecordColumns, StageBatch] | None = None
+
+    def validate(self, stage: "PartitionStage", records: RecordColumns) -> StageBatch:
+        """Return the valid ticks and events."""
+        if self._last is None or self._last[0] is not records:
+            self._last = None  # so that the next batch can use its memory
+            self._last = records, stage.validate(records)[0]
+        return self._last[1]
+
+
 @dataclass(frozen=True, slots=True)
 class Surroundings:
     """What a job has to know besides the log.
@@ -48,11 +62,13 @@ class Surroundings:
         available: the offset ranges of its partition that Kafka or the archive has, ascending and not adjacent.
         erased: the offsets to ignore, ascending.
         ranges: the windows whose rows replays have written.
+        decoding: is shared by jobs that run side by side.
     """
 
     available: Sequence[Offsets]
     erased: I64 = field(default_factory=lambda: np.zeros(0, np.int64))
     ranges: Sequence[StartRange] = ()
+    decoding: DecodingCache = field(default_factory=DecodingCache, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +108,7 @@ class SliceReader:
         self._index = index
         self._available = surroundings.available
         self._erased = surroundings.erased
+        self._decoding = surroundings.decoding
 
     def time_bounds(self) -> tuple[int, int]:
         """Return times before and after which no event can be read."""
@@ -199,7 +216,7 @@ class SliceReader:
 
     def _validate(self, records: RecordColumns) -> tuple[RecordColumns, StageBatch]:
         records = select_records(records, np.flatnonzero(find(self._erased, records.offset) < 0))
-        return records, self._stage.validate(records)[0]
+        return records, self._decoding.validate(self._stage, records)
 
     def _available_parts(self, begin: int, end: int) -> list[Offsets]:
         parts = [(max(begin, first), min(end, after)) for first, after in self._available]

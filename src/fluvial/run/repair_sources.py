@@ -26,6 +26,9 @@ from fluvial.transport.fetch import FetchedBatch
 
 # Most slices are small, and a fetch is parsed as a whole.
 FETCH_BYTES = 512 << 10
+# In a range of so many offsets, the fixed cost of each batch matters more than the surplus of the last one.
+LONG_RANGE_OFFSETS = 200_000
+LONG_RANGE_FETCH_BYTES = 2 << 20
 # The tombstones of an erasure hide what a repair writes for its ids meanwhile.
 ERASED_SECONDS = 10.0
 
@@ -39,7 +42,7 @@ class ServerLog:
         archive = settings.worker.archive
         self._archive = storage_at(object_url(archive) or local_path(archive).resolve()) if archive else None
         self._connections = AsyncExitStack()
-        self._idle_sources = defaultdict[str, list[TopicSource]](list)
+        self._idle_sources = defaultdict[tuple[str, int], list[TopicSource]](list)
         self._looking_up = asyncio.Lock()
         self._session: Any = None
         self._first_offsets: dict[tuple[str, int], int] = {}
@@ -92,8 +95,9 @@ class ServerLog:
             async for batch in ArchiveSource(self._archive, topic).read({partition: (begin, min(first, end))}):
                 yield batch
             begin = first
+        fetch_bytes = LONG_RANGE_FETCH_BYTES if end - begin >= LONG_RANGE_OFFSETS else FETCH_BYTES
         # This fails if retention has deleted some of them since the job began.
-        async with self._borrow_source(topic) as source:
+        async with self._borrow_source(topic, fetch_bytes) as source:
             async for batch in source.read({partition: (begin, end)}):
                 yield batch
 
@@ -104,12 +108,12 @@ class ServerLog:
             await asyncio.to_thread(close, self._session)
 
     @asynccontextmanager
-    async def _borrow_source(self, topic: str) -> AsyncIterator[TopicSource]:
+    async def _borrow_source(self, topic: str, fetch_bytes: int = FETCH_BYTES) -> AsyncIterator[TopicSource]:
         """Yield a source that no other job is reading."""
-        if idle := self._idle_sources[topic]:
+        if idle := self._idle_sources[topic, fetch_bytes]:
             source = idle.pop()
         else:
-            source = TopicSource(self._settings.kafka, topic, fetch_bytes=FETCH_BYTES)
+            source = TopicSource(self._settings.kafka, topic, fetch_bytes=fetch_bytes)
             await self._connections.enter_async_context(source)
         try:
             yield source

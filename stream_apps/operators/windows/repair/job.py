@@ -55,4 +55,7 @@ class WindowJob(Job):
     def keys_and_times(self, batch: StageBatch) -> tuple[I64, I64]:
         """Return the hash of each record's key, and its event time."""
         columns = batch.events.columns
-        return hash_keys(key_spans(columns, self.pipeline.key)), values_of(columns, self.pipeline.event_time)
+        key = self.pipeline.key
+        if ("hashes", key) not in batch.shared:
+            batch.shared["hashes", key] = hash_keys(key_spans(columns, key))
+        return batch.shared["hashes", key], values_of(columns, self.pipeline.event_time)

@@ -5,6 +5,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -37,6 +38,8 @@ class Host:
     pipelines: tuple[Pipeline, ...] = (HOURS,)
     # The first read goes on for so many batches.
     empty_batches: int = 0
+    is_live: bool = True
+    reads: int = 0
 
     def __post_init__(self) -> None:
         self.worker = SteppedWorker(Declaration(self.pipelines))
@@ -46,7 +49,13 @@ class Host:
         self.partitions = [SimpleNamespace(stage=self.stage, lock=asyncio.Lock(), has_new_repairs=False)]
         encoder = SimpleNamespace(encode=lambda correction: [correction], encode_alert_requests=lambda *_: [])
         host = RepairHost(
-            lambda: self.partitions, lambda _: encoder, self.publish, lambda *_: None, self.fail_stop, lambda: self.now
+            lambda: self.partitions,
+            lambda _: encoder,
+            self.publish,
+            lambda *_: None,
+            self.fail_stop,
+            lambda: self.now,
+            lambda: self.is_live,
         )
         self.service = RepairService(host, self)
 
@@ -59,6 +68,7 @@ class Host:
 
     async def read(self, topic: str, partition: int, offsets: tuple[int, int]) -> AsyncGenerator[Any]:
         self.now += READ_SECONDS
+        self.reads += 1
         if self.read_failures:
             self.read_failures -= 1
             raise TransportError("Kafka does not answer")
@@ -99,7 +109,11 @@ async def run_until(host: Host, condition: Any) -> None:
             await asyncio.sleep(0)
 
 
-async def test_a_failed_read_is_reported_and_repeated(host: Host, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("is_live", [True, False])
+async def test_a_failed_read_is_reported_and_repeated(
+    host: Host, caplog: pytest.LogCaptureFixture, is_live: bool
+) -> None:
+    host.is_live = is_live
     host.read_failures = 2
     await run_until(host, lambda: not host.pending)
     assert caplog.text.count("late events wait for their repair: Kafka does not answer") == 2
@@ -107,7 +121,9 @@ async def test_a_failed_read_is_reported_and_repeated(host: Host, caplog: pytest
     assert (host.partitions[0].has_new_repairs, host.errors) == (True, [])
 
 
-async def test_an_event_stays_pending_if_its_row_is_not_acknowledged(host: Host) -> None:
+@pytest.mark.parametrize("is_live", [True, False])
+async def test_an_event_stays_pending_if_its_row_is_not_acknowledged(host: Host, is_live: bool) -> None:
+    host.is_live = is_live
     host.publish_error = PublishError("no acknowledgement")
     await run_until(host, lambda: host.errors)
     assert (host.errors, host.pending, host.stage.ledger()["hours"]["repair_due"]) == ([host.publish_error], 1, 1)
@@ -143,3 +159,33 @@ async def test_repairs_get_a_small_share_of_the_time_during_a_backlog(
     host.stage.unread_offsets = int(is_backlog)
     await host.service.repair_all()
     assert (host.pending, READ_SECONDS / host.now) == (0, pytest.approx(share))
+
+
+async def test_a_repair_stops_giving_way_when_the_backlog_ends(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    backlog_end = 2 * READ_SECONDS
+    monkeypatch.setattr(type(host.stage), "is_backlog", property(lambda _: host.now < backlog_end))
+    await host.service.repair_all()
+    assert host.pending == 0
+    assert host.now <= backlog_end + service.BACKLOG_POLL_SECONDS
+
+
+async def test_a_bounded_run_repairs_during_a_backlog_only_if_a_queue_is_full(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host.is_live = False
+    host.stage.unread_offsets = 1
+    await run_until(host, lambda: host.now > 60 or host.reads)
+    assert (host.reads, host.pending) == (0, 1)
+
+    monkeypatch.setattr(service, "COLLECTED_ENTRIES", 1)
+    await run_until(host, lambda: not host.pending)
+    assert host.reads == 1
+
+
+@pytest.mark.parametrize(("pipelines", "passes"), [(service.MOST_JOBS, 1), (service.MOST_JOBS + 1, 2)])
+async def test_the_pipelines_of_a_bounded_run_read_and_decode_together(pipelines: int, passes: int) -> None:
+    host = Host(pipelines=tuple(replace(HOURS, table=f"hours_{number}") for number in range(pipelines)), is_live=False)
+    host.stage.validate = Mock(wraps=host.stage.validate)
+    await host.service.repair_all()
+    assert [correction.rows["n"].values.tolist() for correction in host.published] == [[2]] * pipelines
+    assert host.reads == host.stage.validate.call_count == passes
