@@ -21,8 +21,8 @@ from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.columnar.columns import doubles, longs, repeat_text
 from fluvial.columnar.records import I64, Column, Spans, take
+from fluvial.columnar.strings import joined
 from fluvial.correct.replay.arrow_rows import result_table
-from fluvial.engine.hashing import joined
 from fluvial.engine.keys import as_key_text, record_keys
 from fluvial.plan.graph import Catalog
 from fluvial.producers.simulation import random_generator

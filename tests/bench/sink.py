@@ -24,7 +24,7 @@ from fluvial.avro.schema import StaticSchemas
 from fluvial.cassandra import connected
 from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.columnar.records import Column, RecordColumns, Spans
-from fluvial.engine.hashing import one_buffer
+from fluvial.columnar.strings import one_buffer
 from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import migrations_in, statements
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings

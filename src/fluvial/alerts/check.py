@@ -20,9 +20,9 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.columnar.columns import longs, spans_from_strings
 from fluvial.columnar.records import Column, Spans
+from fluvial.columnar.strings import joined
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, AlertRule, Silence, ZScore
 from fluvial.declare.durations import DAY_MS
-from fluvial.engine.hashing import joined
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime, readable_utc
 from fluvial.plan.graph import Catalog

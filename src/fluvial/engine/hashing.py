@@ -10,8 +10,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import read_only
-from fluvial.columnar.records import I64, U8, Spans
-from fluvial.compiling import allocating, copy_bytes, inlined, kernel, load_word, non_negative, prefetch
+from fluvial.columnar.records import I64, U8, Mask, Spans
+from fluvial.columnar.strings import one_buffer
+from fluvial.compiling import allocating, inlined, kernel, load_word, non_negative, prefetch
 from fluvial.engine.layout import CACHED_KEYS, Names
 
 _P1 = np.uint64(0x9E3779B185EBCA87)
@@ -160,15 +161,25 @@ def _hash_row(b, start, length, i):
 
 
 @inlined
+def _is_stored_at(b, a, n, arena, at, place):
+    """Return whether the n bytes at position ``a`` equal the string that ``at[place]`` points to."""
+    c = at[place]
+    if at[non_negative(place + 1)] - c != n:
+        return False
+    while n > 0:
+        if _prefix(b, a, n) != _prefix(arena, c, n):
+            return False
+        a += 8
+        c += 8
+        n -= 8
+    return True
+
+
+@inlined
 def _same(b, start, length, i, arena, at, x):
     for f in range(len(start)):
-        a, n, c = start[f, i], length[f, i], at[non_negative(x * len(start) + f)]
-        if at[non_negative(x * len(start) + f + 1)] - c != n:
+        if not _is_stored_at(b, start[f, i], length[f, i], arena, at, non_negative(x * len(start) + f)):
             return False
-        while n > 0:
-            if _prefix(b, a, n) != _prefix(arena, c, n):
-                return False
-            a, n, c = a + 8, n - 8, c + 8
     return True
 
 
@@ -217,6 +228,13 @@ def _intern(b, start, length, first, out, table, arena, at, n):
 
 
 @kernel
+def _compare_field(b, start, length, ids, field, fields, arena, at, is_equal):
+    for row in range(len(ids)):
+        place = non_negative(max(ids[row], 0) * fields + field)
+        is_equal[row] = ids[row] >= 0 and _is_stored_at(b, start[row], length[row], arena, at, place)
+
+
+@kernel
 def _refill(arena, start, length, hashes, table):
     mask = len(table) - 1
     for x in range(len(hashes)):
@@ -249,6 +267,13 @@ class Interner:
                 return out
             needed = int(np.maximum(length[:, done], 0).sum())
             self._grow(needed)
+
+    def matches(self, field: int, ids: I64, column: Spans) -> Mask:
+        """Return where field number ``field`` of the given ids equals the string in a column; False for the id −1."""
+        is_equal = np.empty(len(ids), np.bool_)
+        strings = read_only(column.buffer), read_only(column.start), read_only(column.length)
+        _compare_field(*strings, ids, field, self.fields, self._arena, self._at, is_equal)
+        return is_equal
 
     def names(self) -> Names:
         """Return all byte strings (read-only views)."""
@@ -290,50 +315,3 @@ def _stack(columns: Sequence[Spans]) -> tuple[U8, I64, I64]:
     """Return one buffer, and the starts and lengths in it as int64[fields, rows]."""
     columns = one_buffer(columns)
     return read_only(columns[0].buffer), np.stack([c.start for c in columns]), np.stack([c.length for c in columns])
-
-
-def one_buffer(columns: Sequence[Spans]) -> Sequence[Spans]:
-    """Return the same strings as spans of a single buffer (without a copy if they already share one)."""
-    first = columns[0].buffer
-    if all(c.buffer is first for c in columns):
-        return columns
-    bases = np.cumsum([0] + [len(c.buffer) for c in columns[:-1]])
-    joined = np.concatenate([c.buffer for c in columns])
-    return [Spans(joined, c.start + base, c.length) for c, base in zip(columns, bases.tolist(), strict=True)]
-
-
-def joined(columns: Sequence[Spans], separator: bytes = b"|") -> Spans:
-    """Join the strings of each row with a separator."""
-    if len(columns) == 1:
-        return columns[0]
-    columns = one_buffer(columns)
-    start = np.stack([c.start for c in columns])
-    length = np.maximum(np.stack([c.length for c in columns]), 0)
-    total = length.sum(axis=0) + (len(columns) - 1) * len(separator)
-    ends = np.cumsum(total)
-    out = np.empty(int(ends[-1]) if len(ends) else 0, np.uint8)
-    _join(read_only(columns[0].buffer), start, length, np.frombuffer(separator, np.uint8), out)
-    return Spans(out, ends - total, total)
-
-
-def compact_strings(strings: Spans) -> Spans:
-    """Return a copy of strings in a buffer without any other bytes."""
-    length = np.maximum(strings.length, 0)
-    ends = np.cumsum(length)
-    out = np.empty(int(ends[-1]) if len(ends) else 0, np.uint8)
-    start = np.array(strings.start, ndmin=2)
-    _join(read_only(strings.buffer), start, length[np.newaxis], np.frombuffer(b"", np.uint8), out)
-    return Spans(out, ends - length, strings.length)
-
-
-@kernel
-def _join(b, start, length, separator, out):
-    p = 0
-    for i in range(start.shape[1]):
-        for f in range(len(start)):
-            if f > 0:
-                for j in range(len(separator)):
-                    out[p] = separator[j]
-                    p += 1
-            copy_bytes(out, p, b, start[f, i], length[f, i])
-            p += length[f, i]

@@ -6,8 +6,9 @@ import numpy as np
 
 from fluvial.columnar.columns import longs, read_only, repeat_text
 from fluvial.columnar.records import I64, U8, Column, Longs, Spans
+from fluvial.columnar.strings import joined
 from fluvial.compiling import kernel, non_negative
-from fluvial.engine.hashing import Interner, joined
+from fluvial.engine.hashing import Interner
 from fluvial.engine.layout import grown, no_places
 
 # The length of −2⁶³.
@@ -81,4 +82,16 @@ class IdTranslation:
         if len(new := np.flatnonzero((ids < 0) & (source_ids >= 0))):
             keys = [self.source.column(field, source_ids[new]) for field in range(self.source.fields)]
             ids[new] = self._target_ids[source_ids[new]] = self._target.ids(keys)
+        return ids
+
+    def extended_ids(self, source_ids: I64, columns: Sequence[Spans], further_fields: Sequence[int]) -> I64:
+        """Return ``target.ids(columns)``, where the source's keys lack the fields with the numbers ``further_fields``.
+
+        These rarely change, like the site of a sensor. So they are first compared with those that the source's key had last.
+        """
+        self._target_ids = grown(self._target_ids, self.source.count + 1, no_places)
+        ids = self._target_ids.take(source_ids)
+        is_right = np.logical_and.reduce([self._target.matches(field, ids, columns[field]) for field in further_fields])
+        if len(new := np.flatnonzero(~is_right & (source_ids >= 0))):
+            ids[new] = self._target_ids[source_ids[new]] = self._target.ids([column.take(new) for column in columns])
         return ids

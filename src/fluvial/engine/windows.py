@@ -50,6 +50,8 @@ GRACE_SECONDS = 1.0
 COPIED_BYTES_PER_SECOND = 20e6
 # Keys are only forgotten when there are this many more than twice the open windows, so that the work per key is constant.
 TOLERATED_KEYS = 1 << 14
+# A key's id is guessed from that of another pipeline's key with fewer fields, as long as these nearly determine the others.
+MOST_KEYS_PER_SHORTER_KEY = 1.5
 # For the windows that are not aligned.
 _ENGINES: Mapping[type[Window], type[OpenWindows]] = {Session: SessionWindows, Latest: LatestEvents}
 
@@ -473,17 +475,28 @@ class Aggregation:
 
     def _key_ids(self, batch: StageBatch, is_event: Mask) -> I64:
         """Return the key id of each event, and −1 for other records."""
-        if numbered := batch.shared.get(("key", self.pipeline.key)):
-            other_keys, other_ids = numbered
-            if self._translation.source is not other_keys:
-                self._translation = IdTranslation(other_keys, self._keys)
-            return self._translation.ids(other_ids)
-        key_columns = key_spans(batch.events.columns, self.pipeline.key)
-        if not is_event.all():  # what is null gets no id
-            key_columns[0] = replace(key_columns[0], length=np.where(is_event, key_columns[0].length, -1))
-        ids = self._keys.ids(key_columns)
-        batch.shared["key", self.pipeline.key] = self._keys, ids
+        key = self.pipeline.key
+        numbered: dict[tuple[str, ...], tuple[Interner, I64]] = batch.shared.setdefault(("keys",), {})
+        if key in numbered:
+            other_keys, other_ids = numbered[key]
+            return self._translate_from(other_keys).ids(other_ids)
+        key_columns = key_spans(batch.events.columns, key)
+        for other_key, (other_keys, other_ids) in numbered.items():
+            if set(other_key) < set(key) and self._keys.count <= MOST_KEYS_PER_SHORTER_KEY * other_keys.count:
+                further_fields = [number for number, name in enumerate(key) if name not in other_key]
+                ids = self._translate_from(other_keys).extended_ids(other_ids, key_columns, further_fields)
+                break
+        else:
+            if not is_event.all():  # what is null gets no id
+                key_columns[0] = replace(key_columns[0], length=np.where(is_event, key_columns[0].length, -1))
+            ids = self._keys.ids(key_columns)
+        numbered[key] = self._keys, ids
         return ids
+
+    def _translate_from(self, other_keys: Interner) -> IdTranslation:
+        if self._translation.source is not other_keys:
+            self._translation = IdTranslation(other_keys, self._keys)
+        return self._translation
 
     def _record_key_ids(self, batch: StageBatch, key: I64, known: int) -> I64:
         """Return record key ids where the engine needs them: at keyed ticks and first events of a key."""

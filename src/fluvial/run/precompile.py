@@ -73,13 +73,14 @@ def compile_services() -> None:
 
 
 def _sample_declaration() -> Declaration:
-    """Return each kind of window and alert rule, a rollup, and a repartition by a number."""
+    """Return each kind of window and alert rule, a rollup, a key that extends another, and a repartition by a number."""
     aggregates = {"count": Count(), "peak": Max("value")}
     windows = Tumbling(HOUR), Hopping(2 * HOUR, HOUR), Calendar("day", "UTC"), Session(HOUR), Latest()
     pipelines = [
         Pipeline(source=TOPIC, key="id", window=window, aggregates=aggregates, table=f"sample_{i}")
         for i, window in enumerate(windows)
     ]
+    by_state = Pipeline(source=TOPIC, key=("id", "state"), window=windows[0], aggregates=aggregates, table="by_state")
     by_number = Pipeline(source=TOPIC, key="number", window=windows[0], aggregates=aggregates, table="by_number")
     rollup = Pipeline(source=pipelines[0], key=(), window=windows[2], aggregates={"peak": Max("peak")}, table="rollup")
     rules = (
@@ -87,7 +88,7 @@ def _sample_declaration() -> Declaration:
         AlertRule("unusual", "sample_0", ZScore(), column="peak"),
         AlertRule("silent", "sample_0", Silence(after_ms=10_000_000)),
     )
-    return Declaration((*pipelines, by_number, rollup), alerts=rules, schemas=SCHEMA)
+    return Declaration((*pipelines, by_state, by_number, rollup), alerts=rules, schemas=SCHEMA)
 
 
 def _read_ticks() -> None:

@@ -20,6 +20,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from fluvial.columnar.columns import read_only, spans_from_strings
 from fluvial.columnar.records import I64, Spans
+from fluvial.columnar.strings import compact_strings
 from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
 from fluvial.transport.partitioner import NO_KEY, partition_for
@@ -75,7 +76,10 @@ class GaplessProducerThread(ProducerThread):
         for rows in filter(len, runs.values()):
             callbacks += [None] * (len(rows) - 1)
             callbacks.append(self._new_callback(chunk, len(rows)))
-        self._produce(chunk, records.take(np.concatenate(list(runs.values()))), callbacks)
+        records = records.take(np.concatenate(list(runs.values())))
+        # Strings that are adjacent in their buffer become bytes without a loop in Python.
+        records = replace(records, keys=compact_strings(records.keys), values=compact_strings(records.values))
+        self._produce(chunk, records, callbacks)
 
     def _send_and_wait(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         """Return when some records are acknowledged. No others of their chunk may be in flight."""
@@ -128,4 +132,4 @@ def _group_rows(partitions: I64) -> dict[int, I64]:
 
 def compile_partitioner() -> None:
     """Compile the code for publishing, or load it from numba's cache. Blocking."""
-    _partition_keys(spans_from_strings(["key"]), 1)
+    _partition_keys(compact_strings(spans_from_strings(["key"])), 1)

@@ -6,7 +6,8 @@ from hypothesis import strategies as st
 
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import Spans
-from fluvial.engine.hashing import Interner, hash_spans, joined
+from fluvial.columnar.strings import joined
+from fluvial.engine.hashing import Interner, hash_spans
 from fluvial.verify.oracle.sketches import xxh64
 
 NAMES = st.binary(max_size=40) | st.sampled_from([b"", b"a", b"ab", b"abcdefgh", b"abcdefghi"])

@@ -3,11 +3,11 @@
 import numpy as np
 
 from fluvial.columnar.records import I64
+from fluvial.columnar.strings import joined
 from fluvial.correct.replay.drivers.baselines import Baselines
 from fluvial.correct.replay.drivers.keyed_ticks import KeyedTicks
 from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows, ReplayTask
 from fluvial.correct.replay.ranges import Lateness
-from fluvial.engine.hashing import joined
 from fluvial.engine.rows import Rows, concat_rows
 from fluvial.engine.windows import StageBatch
 

@@ -4,9 +4,9 @@ A row of a higher generation would stay in the table, whatever newer events foll
 and the offset of their event.
 """
 
+from fluvial.columnar.strings import joined
 from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows
-from fluvial.engine.hashing import joined
 from fluvial.engine.windows import StageBatch
 
 
