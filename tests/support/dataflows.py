@@ -154,9 +154,8 @@ class Partitions:
 
     def send(self, name, records):
         for partition in range(PARTITIONS) if name in self.view.tables else ():
-            own = [
-                record for record in records if crc32(str(record[TABLES[name].key]).encode()) % PARTITIONS == partition
-            ]
+            key = self.view.tables[name].key
+            own = [record for record in records if crc32(str(record[key]).encode()) % PARTITIONS == partition]
             table = self._tables[name, partition]
             changes = table.apply(pa.Table.from_pylist(own, table.schema), self._offset + np.arange(len(own)))
             self._offset += len(own)
