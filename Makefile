@@ -11,54 +11,69 @@ INSTALL_EDITABLE := $(BIN)/uv pip install --quiet --python $(BIN)/python --no-de
 PROCESSES ?= 5
 # These tests compile the kernels that workers do not need.
 OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
-SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
+SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
 .PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-views bench-scale bench-api lock proto clean sbom
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "  make %-14s %s\n", $$1, $$2}'
 
-$(VENV)/.packages: requirements.lock
+$(VENV)/.uv: requirements.lock
 	$(PYTHON) -c 'import sys; sys.exit(0 if (3, 11) <= sys.version_info < (3, 14) else "fluvial needs Python 3.11 to 3.13: make PYTHON=python3.12 …")'
 	$(PYTHON) -m venv --without-pip $(VENV)
-	@awk '/^uv==/ {found = 1} found {print} found && !/\\$$/ {exit}' requirements.lock > $(VENV)/uv.lock
+	@echo uv | awk -f requirements/select.awk - requirements.lock > $(VENV)/uv.lock
 	@# Adding pip to the environment takes seconds, so the system's pip is used if there is one.
 	$(PYTHON) -m pip --quiet --disable-pip-version-check --python $(BIN)/python $(LOCKED) $(VENV)/uv.lock 2>/dev/null \
 	  || { $(PYTHON) -m venv $(VENV) && $(PIP) $(LOCKED) $(VENV)/uv.lock; }
-	@# Only pip uses its own configured package indexes.
-	$(BIN)/uv pip --quiet $(LOCKED) requirements.lock --python $(BIN)/python \
-	  || { $(PYTHON) -m venv $(VENV) && $(PIP) $(LOCKED) requirements.lock; }
+	@touch $@
+
+# Installs the lock file $1. Only pip uses its own configured package indexes.
+INSTALL_LOCKED = $(BIN)/uv pip --quiet $(LOCKED) $1 --python $(BIN)/python || { $(PYTHON) -m venv $(VENV) && $(PIP) $(LOCKED) $1; }
+
+# The locked packages that a file in requirements/ names.
+$(VENV)/.build $(VENV)/.required $(VENV)/.extras: $(VENV)/.%: requirements/%.txt $(VENV)/.uv
+	@awk -f requirements/select.awk $< requirements.lock > $@.txt
+	$(call INSTALL_LOCKED,$@.txt)
+	@touch $@
+
+# All locked packages, with the development tools.
+$(VENV)/.packages: $(VENV)/.uv
+	$(call INSTALL_LOCKED,requirements.lock)
 	@touch $@
 
 # After `make dev`, the other targets keep the editable installation: with a wheel, `pytest` would test old code.
 ifeq ($(wildcard $(VENV)/lib/*/site-packages/__editable__.fluvial-*),)
-$(VENV)/.wheel: $(VENV)/.packages pyproject.toml $(SOURCES)
+$(VENV)/.installed: $(VENV)/.build $(VENV)/.required pyproject.toml $(SOURCES)
 	@rm -rf build/wheel build/lib && mkdir -p build/wheel
 	$(BIN)/uv build --quiet --python $(BIN)/python --wheel --no-build-isolation --out-dir build/wheel .
 	$(BIN)/uv pip install --quiet --python $(BIN)/python --no-deps --reinstall build/wheel/fluvial-*.whl
 	@rm -rf build/lib build/bdist.*
 	@touch $@
 else
-$(VENV)/.wheel: $(VENV)/.packages pyproject.toml $(SOURCES)
+$(VENV)/.installed: $(VENV)/.build $(VENV)/.required pyproject.toml $(SOURCES)
 	$(if $(filter pyproject.toml,$?),$(INSTALL_EDITABLE))
 	@touch $@
 endif
 
-install: $(VENV)/.wheel ## install fluvial and its dependencies into .venv/, and compile its code for this machine
+# What tests and benchmarks need.
+$(VENV)/.wheel: $(VENV)/.packages $(VENV)/.installed
+	@touch $@
+
+install: $(VENV)/.installed $(VENV)/.extras ## install fluvial and its optional packages into .venv/, and compile its code for this machine
 	$(BIN)/fluvial compile
 
-client: $(VENV)/.packages ## the Python client for devices as a wheel, in dist/
+client: $(VENV)/.build ## the Python client for devices as a wheel, in dist/
 	$(PIP) wheel --no-deps --no-build-isolation --wheel-dir dist ./client
 	@rm -rf client/build client/*.egg-info
 
-dev: $(VENV)/.packages ## editable installation, to develop fluvial
+dev: $(VENV)/.packages $(VENV)/.build $(VENV)/.required ## editable installation, to develop fluvial
 	$(INSTALL_EDITABLE)
-	@touch $(VENV)/.wheel
+	@touch $(VENV)/.installed
 
-demo: $(VENV)/.wheel ## start servers and a pipeline with real and simulated events
+demo: $(VENV)/.installed ## start servers, and run SQL views on real and simulated events
 	$(BIN)/fluvial demo
 
-example: $(VENV)/.wheel ## run an application of examples/ on the local cluster: NAME=fleet, shop or another folder
+example: $(VENV)/.installed ## run an application of examples/ on the local cluster: NAME=fleet, shop or another folder
 	@test -f examples/$(NAME)/run.sh || { echo "choose NAME= from:" $(patsubst examples/%/run.sh,%,$(wildcard examples/*/run.sh)); exit 2; }
 	$(BIN)/fluvial up
 	cd examples/$(NAME) && PATH="$(CURDIR)/$(BIN):$$PATH" FLUVIAL_CLUSTER_DIR="$${FLUVIAL_CLUSTER_DIR:-$(CURDIR)/.fluvial}" sh run.sh
@@ -102,7 +117,12 @@ faults-of-servers: $(VENV)/.wheel ## faults of three brokers and three nodes: pr
 faults-report: $(VENV)/.wheel ## update the fault report with the results in build/faults.ndjson
 	cd tests && ../$(BIN)/python -c 'from support.trials import report; report.write_page()'
 
-containers: $(VENV)/.wheel ## build the image; run it alone, with Compose and as Helm's pods: BASE_IMAGE=… SERVER_IMAGES=stand-ins
+ENGINES := $(or $(CONTAINER_ENGINE),docker podman)
+WORKING_ENGINE = $(shell for engine in $(ENGINES); do $$engine info >/dev/null 2>&1 && echo $$engine && break; done)
+
+containers: ## build the image; run it alone, with Compose and as Helm's pods: BASE_IMAGE=… SERVER_IMAGES=stand-ins
+	$(if $(WORKING_ENGINE),,$(error no container engine answers (tried: $(ENGINES)): install or start Docker or Podman))
+	@$(MAKE) --no-print-directory $(VENV)/.wheel
 	$(BIN)/pytest -v -s tests/containers
 
 ledger: $(VENV)/.wheel ## check that acknowledged events are in the log despite faults: EVENTS=1000000 SEED=17
@@ -144,10 +164,10 @@ bench-scale: $(VENV)/.wheel ## rebalances and a kill of three workers with two m
 bench-api: $(VENV)/.wheel ## benchmark of the API: 200 clients while the pipeline is running
 	$(BIN)/python tests/bench/api.py
 
-lock: ## update requirements.lock
-	$(BIN)/uv pip compile --quiet --universal --generate-hashes --no-header --no-annotate --no-emit-index-url --extra dev --python-version 3.11 --output-file requirements.lock pyproject.toml build-requirements.in
+lock: ## update requirements.lock and the files that follow from it
+	PATH="$(CURDIR)/$(BIN):$$PATH" sh requirements/update.sh
 
-sbom: $(VENV)/.packages ## list the packages of the container image in build/sbom.json (CycloneDX)
+sbom: $(VENV)/.uv ## list the packages of the container image in build/sbom.json (CycloneDX)
 	@mkdir -p build
 	$(BIN)/uv pip compile --quiet --generate-hashes --no-header --no-annotate --python-version 3.12 --python-platform linux --constraints requirements.lock --excludes docker/omitted.txt --extra cloud --extra mysql --extra otel --extra protobuf --output-file build/image.txt pyproject.toml
 	$(BIN)/python deploy/sbom.py < build/image.txt > build/sbom.json

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
+from fluvial.cli.console import progress
 from fluvial.cli.options import (
     MAX_POINTS,
     ColumnsOption,
@@ -345,7 +346,9 @@ def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", outp
     lines = _series(data, query)
     shown = title or (f"{query.table.name} {lines[0][0]}" if len(lines) == 1 else query.table.name)
     columns = columns or _default_columns(query.table)
-    draw_image(output, lines, time=query.table.time, columns=columns, title=shown, step_ms=query.table.window_ms)
+    table = query.table
+    with progress() as report:
+        draw_image(output, lines, time=table.time, columns=columns, title=shown, step_ms=table.window_ms, report=report)
     typer.echo(f"{len(data):,} rows of {len(lines)} series drawn in {output}.", err=True)
 
 

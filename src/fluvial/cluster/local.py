@@ -425,7 +425,8 @@ def assemble(state: ClusterState, names: Collection[str], directory: Path, repor
     Raises:
         ClusterError: there is no Java, or a download failed.
     """
-    java, lock = find_java(), read_lock()
+    java = find_java(report=report)
+    lock = read_lock()
     groups = {name.partition("-")[0] for name in names}
     kafka = lock["kafka"] if "kafka" in groups else ()
     cassandra = lock[CASSANDRA_JARS[state.spec.cassandra]] if "cassandra" in groups else ()

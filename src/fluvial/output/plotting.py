@@ -9,6 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import F64, I64, Mask
+from fluvial.diagnostics.progress import ReportProgress, no_report
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import datetime_from_ms
 
@@ -191,6 +192,7 @@ def draw_image(
     columns: Sequence[str],
     title: str,
     step_ms: int | None,
+    report: ReportProgress = no_report,
 ) -> None:
     """Write an image of some series, each a name and its rows; ``time`` and ``columns`` are as in `plot.series_of`.
 
@@ -201,6 +203,9 @@ def draw_image(
     """
     if path.suffix.lower() not in IMAGE_FORMATS:
         raise PlotError(f"unknown image format {path.suffix or '(none)'!r}", hint="use .png, .svg or .pdf")
+    from fluvial.packages import PLOT, make_importable
+
+    make_importable(PLOT, report)
     from matplotlib import dates
     from matplotlib.figure import Figure
 

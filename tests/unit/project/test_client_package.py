@@ -48,6 +48,9 @@ def test_wheel_is_small_and_shares_no_file_with_fluvial(wheel: Path) -> None:
     with ZipFile(wheel) as packed:
         files = [name for name in packed.namelist() if ".dist-info/" not in name]
         metadata = packed.read(f"fluvial_client-{fluvial.__version__}.dist-info/METADATA").decode()
+        licence = packed.read(f"fluvial_client-{fluvial.__version__}.dist-info/licenses/LICENSE")
+    assert licence == (ROOT / "LICENSE").read_bytes()
+    assert {"fluvial_client/py.typed", "fluvial/client/py.typed"} <= set(files)
     assert "Requires-Dist" not in metadata
     assert len(files) > 5
     assert [name for name in files if (ROOT / "src" / name).exists()] == []
@@ -61,7 +64,7 @@ async def test_client_sends_events_alone_and_together_with_fluvial(wheel: Path, 
     for name in ("__init__.py", "errors.py", "paths.py"):
         shutil.copy(ROOT / "src" / "fluvial" / name, together / "fluvial")
     for name in ("client", "_released"):
-        shutil.copytree(ROOT / "src" / "fluvial" / name, together / "fluvial" / name)
+        shutil.copytree(ROOT / "src" / "fluvial" / name, together / "fluvial" / name, dirs_exist_ok=True)
     runs = [
         *((python, alone, "fluvial_client/client") for python in pythons()),
         (sys.executable, together, "fluvial/client"),

@@ -30,7 +30,7 @@ LAYERS = (
     {"aggregates", "avro", "schemas"},
     {"query", "transport"},
     {"cassandra", "client", "cluster", "output", "page", "web"},
-    {"columnar", "compiling", "diagnostics", "errors", "parsing", "paths", "settings", "tls"},
+    {"columnar", "compiling", "diagnostics", "errors", "packages", "parsing", "paths", "settings", "tls"},
 )
 # Packages that only group others, each of which has a layer of its own.
 GROUPS = ("correct", "verify")

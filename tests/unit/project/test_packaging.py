@@ -14,10 +14,12 @@ from zipfile import ZipFile
 
 import pytest
 
+from fluvial.packages import JAVA, PLOT
+
 ROOT = Path(__file__).parents[3]
 BUILD = "import sys; from setuptools import build_meta; getattr(build_meta, sys.argv[1])(sys.argv[2])"
-# Dependencies that other packages load, and fluvial only selects.
-LOADED_INDIRECTLY = {"httptools", "tzdata"}
+# Dependencies that fluvial does not import: other packages load them, or they run as a program.
+LOADED_INDIRECTLY = {"httptools", "pip", "tzdata"}
 
 
 def package_files() -> set[str]:
@@ -85,9 +87,44 @@ def test_declared_dependencies_are_the_imported_ones() -> None:
 def test_make_keeps_an_editable_installation_after_an_edit(installed: str, builds_wheel: bool, tmp_path: Path) -> None:
     site_packages = tmp_path / "lib" / "python3" / "site-packages"
     site_packages.mkdir(parents=True)
-    for path in (site_packages / installed, tmp_path / ".packages", tmp_path / ".wheel"):
-        path.touch()
+    (site_packages / installed).touch()
+    for stamp in (".uv", ".build", ".required", ".packages", ".installed", ".wheel"):
+        (tmp_path / stamp).touch()
     command = ["make", "--dry-run", "--what-if=src/fluvial/errors.py", f"VENV={tmp_path}", "unit"]
     commands = subprocess.check_output(command, cwd=ROOT, text=True)
     assert "pytest" in commands
     assert ("uv build" in commands) == builds_wheel
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+@pytest.mark.parametrize("target", ["demo", "install", "client", "unit"])
+def test_only_tests_install_development_tools(target: str, tmp_path: Path) -> None:
+    commands = subprocess.check_output(["make", "--dry-run", f"VENV={tmp_path}", target], cwd=ROOT, text=True)
+    assert ("-r requirements.lock" in commands) == (target == "unit")
+
+
+@pytest.mark.skipif(shutil.which("make") is None, reason="needs make")
+def test_make_containers_without_an_engine_prints_one_line(tmp_path: Path) -> None:
+    command = ["make", "--no-print-directory", f"VENV={tmp_path}", "CONTAINER_ENGINE=false", "containers"]
+    done = subprocess.run(
+        command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, capture_output=True, text=True, check=False
+    )
+    [line] = (done.stdout + done.stderr).splitlines()
+    assert "install or start Docker or Podman" in line
+    assert done.returncode == 2
+
+
+def test_parts_of_the_lock_are_current() -> None:
+    """`make lock` updates them."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    required = set((ROOT / "requirements" / "required.txt").read_text().split())
+    optional = set((ROOT / "requirements" / "extras.txt").read_text().split())
+    assert set(map(normalised, project["dependencies"])) <= required
+    for extra, requirements in project["optional-dependencies"].items():
+        assert (set(map(normalised, requirements)) <= optional) == (extra not in ("test", "dev")), extra
+    assert not optional & {"pytest", "mypy", "ruff", "playwright"}
+    locked_lines = set((ROOT / "requirements.lock").read_text().splitlines())
+    for packages in (JAVA, PLOT):
+        assert packages.module not in required
+        assert f"{packages.module}==" in packages.lock.read_text()
+        assert set(packages.lock.read_text().splitlines()) <= locked_lines
