@@ -33,6 +33,13 @@ ANSWER_SECONDS = 30.0
 
 RIGHTS_HINT = "`fluvial init --rights show` lists the permissions of each service"
 
+_NO_COORDINATOR = (
+    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
+    KafkaError.COORDINATOR_NOT_AVAILABLE,
+    KafkaError.NOT_COORDINATOR,
+)
+_COORDINATOR_POLL_SECONDS = 0.1
+
 _ADMIN_OPTIONS = {
     # Most requests go to the broker that the last metadata named as controller. If that is down, they all fail until the next
     # refresh, which is after five minutes by default. Cached leaders expire after three intervals.
@@ -188,7 +195,17 @@ class KafkaAdmin:
         return {group.group_id: group.state.name.lower() for group in groups}
 
     def describe_group(self, group: str) -> GroupDescription:
-        """Return the state and the members of a consumer group."""
+        """Return the state and the members of a consumer group. Wait for its coordinator, which a new cluster lacks at first."""
+        deadline = time.monotonic() + self.timeout_seconds
+        while True:
+            try:
+                return self._describe_group_once(group)
+            except KafkaRequestError as error:
+                if error.code not in _NO_COORDINATOR or time.monotonic() > deadline:
+                    raise
+            time.sleep(_COORDINATOR_POLL_SECONDS)
+
+    def _describe_group_once(self, group: str) -> GroupDescription:
         with kafka_errors(f"read the members of group {group}", KafkaError.GROUP_ID_NOT_FOUND):
             answer = self.client.describe_consumer_groups([group], request_timeout=self.timeout_seconds)[group].result()
             if (state := answer.state.name.lower()) != "dead":
