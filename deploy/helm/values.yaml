@@ -57,6 +57,8 @@ init:
 #   stable        for consumers, whose pods keep their names
 #   graceSeconds  more than it needs to stop
 #   settings      optional: replace the common ones for this service. Its ports follow from its settings
+#   cache         for workers: the volume in which views cache their rows. It may be lost at any time. `gigabytes` is its size, of
+#                 which views use at most 90 %. Without `storageClass` it is on the node's disk; with one, each pod claims a volume
 #   autoscale     starts more pods, up to kafka.partitions, when the consumer lag per pod exceeds `lag`. It needs KEDA, names in
 #                 kafka.brokers that resolve in KEDA's namespace, and a TriggerAuthentication if Kafka requires a login or TLS
 services:
@@ -65,6 +67,7 @@ services:
     stable: true
     replicas: 2
     graceSeconds: 90
+    cache: {gigabytes: 56, storageClass: ""}
     resources: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 2Gi}}
     autoscale: {enabled: false, lag: 100000, authentication: ""}
   sink:

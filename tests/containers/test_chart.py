@@ -38,7 +38,8 @@ class Release:
         """Install or upgrade it. Helm waits for the job `init`, which is run here."""
         values = self.office.folder.parent / "values.json"
         values.write_text(json.dumps(self.values))
-        files = {name.replace(".", r"\."): self.office.folder / name for name in ("office.py", "office.Reading.avsc")}
+        names = ("office.py", "office.Reading.avsc", "views.sql")
+        files = {name.replace(".", r"\."): self.office.folder / name for name in names}
         arguments = ["helm", command, "fluvial", str(ROOT / "deploy/helm"), f"--values={values}", "--timeout=15m"]
         arguments += [f"--set-file=declarations.{name}={path}" for name, path in files.items()]
         with subprocess.Popen(arguments, env=self.plane.environment, stderr=subprocess.PIPE, text=True) as helm:
@@ -116,6 +117,7 @@ def release(engine: Engine, cluster_settings: Settings, tmp_path_factory: pytest
 def test_installed_pods_process_events(release: Release) -> None:
     assert set(release.pods) == set(SERVICES)
     release.send_and_read(1)
+    assert release.pods["worker"].container.execute("ls", "/cache").startswith("fluvial-views-")
     assert [file for pod in release.pods.values() for file in pod.container.compiled_files()] == []
 
 

@@ -105,7 +105,7 @@ def project(engine: Engine, network: Network, tmp_path: Path) -> Iterator[Projec
     variables = {
         "COMPOSE_PROJECT_NAME": f"fluvial-test-{uuid.uuid4().hex[:6]}",
         "COMPOSE_PROFILES": "copy",
-        "DECLARATIONS": "office",
+        "DECLARATIONS": "office,/declarations/views.sql",
         "DECLARATIONS_DIR": str(tmp_path / "office"),
         "SHIPPED": "false",
     }

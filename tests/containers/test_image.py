@@ -68,7 +68,7 @@ def deployment(
     with office_on(cluster_settings, engine, tmp_path_factory.mktemp("image")) as office:
         ports = {name: PORTS.pick() for name in (*SERVICES, "grpc", "mysql")}
         settings = office.settings(cluster_settings)
-        settings["worker"]["declarations"] = "/declarations/office.py"
+        settings["worker"]["declarations"] = "/declarations/office.py,/declarations/views.sql"
         settings["gateway"] = {
             "http_url": f"http://127.0.0.1:{ports['gateway']}",
             "grpc_target": f"127.0.0.1:{ports['grpc']}",

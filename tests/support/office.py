@@ -15,7 +15,13 @@ from support.container_engine import IMAGE, ROOT, Engine
 from support.servers import drop_keyspace
 
 SERVICES = ("worker", "sink", "ticker", "copier", "gateway", "api")
-KEY_OPTIONS = ("--topic=room.readings", "--topic=fluvial.lookup.rooms", "--read=all", "--show-only-key")
+KEY_OPTIONS = (
+    "--topic=room.readings",
+    "--topic=tenants",
+    "--topic=fluvial.lookup.rooms",
+    "--read=all",
+    "--show-only-key",
+)
 
 
 @dataclass(frozen=True)

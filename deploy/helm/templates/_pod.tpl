@@ -51,7 +51,7 @@ spec:
         - secretRef: {name: {{ . }}}
         {{- end }}
       env:
-        - {name: TMPDIR, value: /home/fluvial} # the only writable folder
+        - {name: TMPDIR, value: /home/fluvial} # the root is read-only
         {{- if $values.declarations }}
         - {name: PYTHONPATH, value: /declarations}
         {{- end }}
@@ -87,6 +87,9 @@ spec:
       {{- end }}
       volumeMounts:
         - {name: work, mountPath: /home/fluvial}
+        {{- if $own.cache }}
+        - {name: cache, mountPath: /cache}
+        {{- end }}
         {{- if $values.secrets.files }}
         - {name: files, mountPath: /etc/fluvial, readOnly: true}
         {{- end }}
@@ -95,6 +98,19 @@ spec:
         {{- end }}
   volumes:
     - {name: work, emptyDir: {}}
+    {{- with $own.cache }}
+    - name: cache
+      {{- if .storageClass }}
+      ephemeral:
+        volumeClaimTemplate:
+          spec:
+            accessModes: [ReadWriteOnce]
+            storageClassName: {{ .storageClass | quote }}
+            resources: {requests: {storage: {{ .gigabytes }}Gi}}
+      {{- else }}
+      emptyDir: {sizeLimit: {{ .gigabytes }}Gi}
+      {{- end }}
+    {{- end }}
     {{- with $values.secrets.files }}
     - {name: files, secret: {secretName: {{ . }}, defaultMode: 0440}}
     {{- end }}

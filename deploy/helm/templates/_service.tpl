@@ -16,6 +16,10 @@ app.kubernetes.io/component: {{ index . 1 }}
 {{- end }}
 {{- end }}
 {{- $defaults := empty $modules | ternary dict (dict "worker" (dict "declarations" (join "," $modules))) }}
+{{- with (index . 2).cache }}
+{{- /* A worker that reaches its own limit explains that; one that fills the volume is only evicted. */}}
+{{- $_ := mergeOverwrite $defaults (dict "worker" (dict "view_cache_dir" "/cache" "view_disk_mb" (mulf .gigabytes 900 | int))) }}
+{{- end }}
 {{- mergeOverwrite $defaults (deepCopy $values.settings) (deepCopy ((index . 2).settings | default dict)) | toJson }}
 {{- end }}
 

@@ -1,4 +1,4 @@
-"""The devices and readers of office.py. It runs in a container, which may be the only way to reach the services.
+"""The devices and readers of office.py and views.sql. It runs in a container, which may be the only way to reach the services.
 
 python traffic.py source          create the topic of the other system
 python traffic.py round NUMBER    send events for new rooms, and wait until the API has their rows
@@ -30,9 +30,15 @@ def run_round(number):
     start = (int(time.time()) // 60 - 10) * 60_000
     events = [{"room": room, "event_time": start + 1000 * i, "value": float(i)} for room in rooms for i in range(20)]
     versions = [{"room": room, "floor": floor, "valid_from": "2020-01-01T00:00:00Z"} for room in rooms]
-    for path, batch in (("lookups/rooms/versions", versions), ("topics/room.readings/events", events)):
+    tenant = f"tenant-{number}"
+
+    def send(path, batch):
         response = client.post(f"{gateway}/v1/{path}", json=batch)
         assert response.json().get("accepted") == len(batch), response.text
+
+    send("lookups/rooms/versions", versions)
+    send("topics/room.readings/events", events)
+    send("topics/tenants/events", [{"room": room, "tenant": tenant} for room in rooms])
     producer = Producer(KAFKA)
     for event in events:
         producer.produce(SOURCE, json.dumps(event))
@@ -57,6 +63,10 @@ def run_round(number):
         f"SELECT sum(count) FROM room_minute WHERE room IN {tuple(rooms)} AND window_start > now() - INTERVAL 1 HOUR"
     )
     wait_for([[40]], "POST", "sql", json={"sql": statement})
+    noise = {"sql": f"SELECT readings, typical FROM tenant_noise WHERE tenant = '{tenant}'"}
+    wait_for([[40, 9.5]], "POST", "sql", json=noise)
+    send("topics/tenants/events", [{"room": rooms[0], "removed": True}])
+    wait_for([[20, 9.5]], "POST", "sql", json=noise)
 
 
 if __name__ == "__main__":

@@ -66,7 +66,7 @@ SCALED = {"enabled": True, "lag": 2_000_000, "authentication": "kafka-login"}
             "declarations": {"energy.py": "DECLARATION = None"},
             "settings": {"kafka": {"max_request_bytes": 8_388_608}, "gateway": {"tls_cert": "/etc/fluvial/tls.pem"}},
             "services": {
-                "worker": {"autoscale": SCALED, "variables": "worker"},
+                "worker": {"autoscale": SCALED, "variables": "worker", "cache": {"storageClass": "ssd"}},
                 "notifier": {"replicas": 1},
                 "copier": {"replicas": 2},
                 "api": {"replicas": 0},
@@ -174,6 +174,18 @@ def test_declarations_reach_all_pods_and_a_change_replaces_them(tmp_path: Path) 
 def test_chart_loads_sql_files(tmp_path: Path) -> None:
     pod = pod_of(render(tmp_path, {"declarations": {"views.sql": "CREATE TABLE t (k INT PRIMARY KEY);"}}), "worker")
     assert settings_in(variables(pod)).worker.declarations == "/declarations/views.sql"
+
+
+@pytest.mark.parametrize(("storage_class", "source"), [("", "emptyDir"), ("ssd", "ephemeral")])
+def test_workers_cache_views_in_a_volume_that_they_cannot_fill(storage_class: str, source: str, tmp_path: Path) -> None:
+    objects = render(tmp_path, {"services": {"worker": {"cache": {"gigabytes": 10, "storageClass": storage_class}}}})
+    pod = pod_of(objects, "worker")
+    worker = settings_in(variables(pod)).worker
+    [volume] = [volume for volume in pod["spec"]["volumes"] if volume["name"] == "cache"]
+    assert '"10Gi"' in json.dumps(volume[source])
+    assert worker.view_disk_mb == 9_000
+    assert {"name": "cache", "mountPath": worker.view_cache_dir} in container_of(objects, "worker")["volumeMounts"]
+    assert "cache" not in [volume["name"] for volume in pod_of(objects, "sink")["spec"]["volumes"]]
 
 
 def test_chart_rejects_more_consumers_than_partitions(tmp_path: Path) -> None:
