@@ -217,6 +217,10 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
         data = read_all(session, found, request.latest) if request.latest else pa.Table.from_batches(batches, schema)
         if len(data) == 0:
             report_no_rows(session, found, request.latest)
+    if found.table.layout and settings.worker.declarations and fmt == "table" and not plot and len(data) > 1:
+        from fluvial.cli.view_order import sort_as_declared
+
+        data = sort_as_declared(data, found.table.layout, settings)
     constant = [name for name, _ in found.table.key] if len(found.keys) == 1 else []
     shown = readable_columns(data, constant) if fmt == "table" and not (request.columns or found.table.layout) else data
     shown = in_zone(shown, shown_zone)
