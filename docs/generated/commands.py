@@ -91,6 +91,8 @@ def _rows(function: Callable[..., Any]) -> Iterator[str]:
         if hints[name] is typer.Context:
             continue
         kind, info = get_args(hints[name])[:2]
+        if info.hidden:
+            continue
         plain, many = _plain(kind)
         if isinstance(info, ArgumentInfo):
             required = parameter.default is inspect.Parameter.empty

@@ -1,7 +1,5 @@
-"""``fluvial demo``: the whole pipeline on real servers."""
+"""``fluvial demo``: SQL views on real servers."""
 
-import gzip
-import json
 import os
 import shlex
 import shutil
@@ -15,21 +13,17 @@ import typer
 from fluvial.cli.console import progress
 
 FOLDER = Path(".fluvial") / "demo"
-IMAGE = Path(".fluvial") / "demo-data" / "sensors.png"
-KEYS = Path(".fluvial") / "demo-data" / "pseudonyms.keys"
-REGISTRY = Path(".fluvial") / "demo-data" / "sensors.csv"
-LATE_READING = Path(".fluvial") / "demo-data" / "late.csv"
-DECLARATION = "fluvial.cli.demo_declaration"
-# Nearly every edit makes four rows. Writing those of the whole day would take half a minute on two cores.
-FIRST_EDIT = "2015-09-12T18:00"
+DATA = Path(".fluvial") / "demo-data"
+VIEWS = DATA / "views.sql"
+REGISTRY = DATA / "sensors.csv"
+LATE_READING = DATA / "late.csv"
+DELETION = DATA / "removed.csv"
 SENSORS = 100
 BUILDINGS = ("east", "north", "south", "west")
-# 69 minutes of readings, so that the first hour is final.
+# 69 minutes of readings, so that the first hour is over.
 EVENTS = 165_000
-FIRST_HOUR = (
-    "SELECT building, readings::INT AS readings, mean, max FROM building_hour "
-    "WHERE metric = 'temperature' AND window_start = '2026-06-01 06:00' ORDER BY building"
-)
+FIRST_HOUR = "FROM building_hour WHERE hour = '2026-06-01 06:00' ORDER BY building"
+TOP_PAGES = "SELECT rank, edits, editors, page FROM top_pages WHERE channel = '#en.wikipedia' ORDER BY rank"
 
 
 def register(app: typer.Typer) -> None:
@@ -41,125 +35,121 @@ def demo(
     keep: Annotated[bool, typer.Option("--keep", help="Keep the servers running.")] = False,
     events: Annotated[int, typer.Option(help="Number of sensor readings to simulate.", min=1000)] = EVENTS,
 ) -> None:
-    """Run the whole pipeline on this machine.
+    """See SQL views at work on this machine.
 
-    Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, publishes 10,853 real Wikipedia edits and
-    simulated readings of 100 sensors (out of order, some sent twice, some late), aggregates them, and shows the tables.
-    A pipeline of its own joins a lookup table; SQL shows its rows before and after a late reading is repaired.
+    Starts Kafka, a schema registry and Cassandra in `.fluvial/demo`, and computes views of 39,244 real Wikipedia edits and of
+    simulated readings of 100 sensors. Then a late reading and a deleted sensor change a view.
     Each step is a command that you can run yourself. The servers are stopped at the end.
 
     Example: fluvial demo --keep
     """
-    from fluvial.cluster.artifacts import wikipedia_edits
     from fluvial.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
 
-    environment = {
-        k: v
-        for k, v in os.environ.items()
-        if not k.startswith("FLUVIAL_") or k in ("FLUVIAL_CACHE_DIR", "FLUVIAL_JAVA")
-    }
-    environment |= {
-        "FLUVIAL_CLUSTER_DIR": str(FOLDER),
-        "FLUVIAL_GATEWAY__PSEUDONYM_KEYS": str(KEYS),
-        "FLUVIAL_LOG_LEVEL": "warning",
-        "FLUVIAL_WORKER__DECLARATIONS": DECLARATION,
-    }
-    environment.setdefault(JAVA_OPTIONS, QUICK_START if keep else DISPOSABLE_DATA)
-    # On a new machine, the first worker compiles code for a minute. The steps before it mostly wait for servers.
+    _replace_settings()
+    os.environ.setdefault(JAVA_OPTIONS, QUICK_START if keep else DISPOSABLE_DATA)
+    write_inputs()
+    # On a new machine, the worker's code must be compiled. Meanwhile, the servers are downloaded and started.
     compiling = subprocess.Popen(
         [sys.executable, "-m", "fluvial", "compile", "--only-declared"],
-        env=environment,
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
-
-    def step(title: str, *arguments: str) -> None:
-        typer.secho(f"\n{title}", bold=True)
-        typer.secho("$ fluvial " + " ".join(map(quote, arguments)), fg="cyan")
-        sys.stdout.flush()
-        done = subprocess.run([sys.executable, "-m", "fluvial", *arguments], env=environment, check=False)  # noqa: S603
-        if done.returncode != 0:
-            raise typer.Exit(done.returncode)
-
     try:
-        with progress() as report:
-            edits = wikipedia_edits(FOLDER.parent / "demo-data", report)
-        keep_edits_from(edits, FIRST_EDIT)
-        write_inputs()
-        step("Real servers on this machine", "up", "--fresh")
-        typer.secho(f"\nA declaration beside the shipped pipelines (worker.declarations = {DECLARATION})", bold=True)
-        typer.echo(Path(__file__).with_name("demo_declaration.py").read_text(encoding="utf-8"), nl=False)
-        step("Topics, schemas and tables", "init", "--quiet")
-        step("The building of each sensor", "lookups", "load", "sensors", str(REGISTRY))
-        step(
-            "Real events: six hours of edits in 50 Wikipedias (channel → network, user → author, page → hashtag)",
-            "import", "social.posts", str(edits), "--format", "ndjson", "--map", "author_id=user",
-            "--map", "network=channel", "--map", "hashtags=page", "--map", "text=comment", "--map", "event_time=time",
-            "--hash", "post_id=time,user,page", "--complete",
-        )  # fmt: skip
-        step(
-            f"Simulated events: {SENSORS} sensors, up to 90 s out of order, 1 % sent twice",
-            "simulate", "sensors", "--keys", str(SENSORS), "--events", str(events), "--start", "2026-06-01T06:00:00Z",
-            "--disorder", "90", "--duplicates", "0.01",
-        )  # fmt: skip
+        _show_file("Tables and views in SQL", VIEWS)
+        _run_step("Real servers on this machine, with these views", "up", str(VIEWS), "--fresh")
+        _publish_events(events)
         compiling.wait()
-        step("Aggregate in event time and write all results to Cassandra", "run", "--until-caught-up")
-        step(
-            "Trending pages in English Wikipedia per hour",
-            "query", "trending_hour", "#en.wikipedia", "--from", "2015-09-12T18:00Z", "--to", "2015-09-12T21:00Z",
-            "--columns", "window_start,sum,top,top_counts,final",
-        )  # fmt: skip
-        step(
-            "Results of one sensor per minute, without the duplicates",
-            "query", "sensor_minute", "sensor-0007", "temperature", "--from", "2026-06-01T06:00Z", "--to", "2026-06-01T06:10Z",
-            "--columns", "window_start,count,mean,min,max,p95,duplicates,final",
-        )  # fmt: skip
-        step(
-            "The same as a chart",
-            "plot", "sensor_minute", "sensor-0007", "temperature", "--from", "2026-06-01T06:00Z", "--to", "2026-06-01T07:00Z",
-        )  # fmt: skip
-        step(
-            "As an image, with another sensor",
-            "plot", "sensor_minute", "sensor-0007", "temperature", "--key", "sensor-0011,temperature",
-            "--from", "2026-06-01T06:00Z", "--to", "2026-06-01T07:00Z", "--output", str(IMAGE),
-        )  # fmt: skip
-        step("SQL: the temperature in each building from 06:00 to 07:00", "sql", FIRST_HOUR)
-        step(
-            "A late event: 99 °C in the east building at 06:03, whose windows have closed",
-            "import", "iot.readings", str(LATE_READING),
-        )  # fmt: skip
-        step("Workers repair the sensor's rows, and then the building's", "run", "--until-caught-up")
-        step("The east building has one more reading, and a new maximum", "sql", FIRST_HOUR)
-        step("Where every record went", "ledger")
+        _show_results()
+        _show_corrections()
     finally:
         compiling.kill()
+        compiling.wait()
         if not keep:
-            typer.secho("\nStopping the servers", bold=True)
-            subprocess.run([sys.executable, "-m", "fluvial", "down"], env=environment, check=False)
+            _run_step("Stopping the servers", "down")
     program = program_name()
     if keep:
-        here = f"FLUVIAL_CLUSTER_DIR={FOLDER} FLUVIAL_WORKER__DECLARATIONS={DECLARATION} {program}"
+        here = f"FLUVIAL_CLUSTER_DIR={FOLDER} {program}"
         typer.echo(
             f"\nThe servers are running. View the results in a browser: {here} api\nStop the servers: {here} down"
         )
     else:
-        typer.echo(
-            f"The image is in {IMAGE}. To keep the servers and view the results in a browser: {program} demo --keep"
-        )
+        typer.echo(f"\nTo keep the servers and view the results in a browser: {program} demo --keep")
+    typer.echo(f"To begin with a file of your own: {program} infer FILE > views.sql")
 
 
-def keep_edits_from(file: Path, first_time: str) -> None:
-    """Remove the earlier edits from a file of `wikipedia_edits`."""
-    lines = gzip.decompress(file.read_bytes()).splitlines(keepends=True)
-    kept = [line for line in lines if json.loads(line)["time"] >= first_time]
-    file.write_bytes(gzip.compress(b"".join(kept), compresslevel=1))
+def _replace_settings() -> None:
+    """Ignore the user's settings, which may name servers that are in use."""
+    for name in list(os.environ):
+        if name.startswith("FLUVIAL_") and name not in ("FLUVIAL_CACHE_DIR", "FLUVIAL_JAVA"):
+            del os.environ[name]
+    os.environ.update(
+        FLUVIAL_CONFIG=os.devnull,
+        FLUVIAL_CLUSTER_DIR=str(FOLDER),
+        FLUVIAL_LOG_LEVEL="warning",
+        FLUVIAL_WORKER__DECLARATIONS=str(VIEWS),
+    )
+
+
+def _publish_events(readings: int) -> None:
+    from fluvial.cluster.artifacts import wikipedia_edits
+
+    with progress() as report:
+        edits = wikipedia_edits(DATA, report)
+    _run_step("Real events: a sample of one day's edits of Wikipedia", "import", "edits", str(edits))
+    _run_step("The building of each sensor", "import", "sensors", str(REGISTRY))
+    _run_step(
+        f"Simulated events: {SENSORS} sensors, up to 90 s out of order, 1 % sent twice",
+        "simulate", "sensors", "--keys", str(SENSORS), "--events", str(readings), "--start", "2026-06-01T06:00:00Z",
+        "--disorder", "90", "--duplicates", "0.01",
+    )  # fmt: skip
+
+
+def _show_results() -> None:
+    _run_step("Compute the views and write them to Cassandra", "run", "--until-caught-up")
+    _run_step("The most edited pages of the English Wikipedia", "sql", TOP_PAGES)
+    _run_step("The temperature of one sensor", "plot", "temperature_minute", "sensor-0007")
+    _run_step("The temperature in each building from 06:00 to 07:00", "sql", FIRST_HOUR)
+
+
+def _show_corrections() -> None:
+    _show_file("A late event: 99 °C in the east building at 06:03", LATE_READING)
+    _run_command("import", "iot.readings", str(LATE_READING))
+    _show_file("A deletion: a sensor of the west building", DELETION)
+    _run_command("import", "sensors", str(DELETION), "--wait")
+    _run_step("East has one more reading and a new peak. West has lost a sensor and its readings", "sql", FIRST_HOUR)
+    _run_step("The view equals its SELECT, run by DuckDB over all events", "audit", "building_hour", "--recompute")
+
+
+def _show_file(title: str, file: Path) -> None:
+    typer.secho(f"\n{title}", bold=True)
+    typer.secho(f"$ cat {file}", fg="cyan")
+    typer.echo(file.read_text(encoding="utf-8"), nl=False)
+
+
+def _run_step(title: str, *arguments: str) -> None:
+    typer.secho(f"\n{title}", bold=True)
+    _run_command(*arguments)
+
+
+def _run_command(*arguments: str) -> None:
+    """Run a command in this process: a new one would spend seconds on imports."""
+    from fluvial.cli import main
+
+    typer.secho("$ fluvial " + " ".join(map(quote, arguments)), fg="cyan")
+    try:
+        main(list(arguments))
+    except SystemExit as end:
+        if end.code:
+            raise
 
 
 def write_inputs() -> None:
-    """Write the registry of the simulated sensors, and the reading that arrives late."""
-    lines = [f"sensor-{number:04},{BUILDINGS[number % len(BUILDINGS)]}\n" for number in range(SENSORS)]
-    REGISTRY.parent.mkdir(parents=True, exist_ok=True)
-    REGISTRY.write_text("sensor_id,building\n" + "".join(lines), encoding="utf-8")
+    """Write the views, the registry of the simulated sensors, and the two corrections."""
+    sensors = [f"sensor-{number:04},{BUILDINGS[number % len(BUILDINGS)]},false\n" for number in range(SENSORS)]
+    DATA.mkdir(parents=True, exist_ok=True)
+    shutil.copyfile(Path(__file__).with_suffix(".sql"), VIEWS)
+    REGISTRY.write_text("sensor_id,building,removed\n" + "".join(sensors), encoding="utf-8")
+    DELETION.write_text("sensor_id,building,removed\nsensor-0003,west,true\n", encoding="utf-8")
     LATE_READING.write_text(
         "sensor_id,site,metric,event_time,value\nsensor-0000,site-00,temperature,2026-06-01T06:03:05Z,99\n",
         encoding="utf-8",

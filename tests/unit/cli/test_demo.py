@@ -5,9 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from fluvial import testing
-from fluvial.cli.demo import FIRST_HOUR, LATE_READING, REGISTRY, program_name, quote, write_inputs
-from fluvial.cli.demo_declaration import DECLARATION
+from fluvial import Declaration, testing
+from fluvial.cli.demo import DELETION, FIRST_HOUR, LATE_READING, REGISTRY, VIEWS, program_name, quote, write_inputs
 
 
 @pytest.fixture
@@ -42,15 +41,21 @@ def test_printed_arguments_can_be_pasted_into_a_shell(argument: str) -> None:
     assert quote(argument).startswith('"') == (argument == FIRST_HOUR)
 
 
-def test_late_reading_is_repaired_in_the_east_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def read_rows(file: Path) -> list[dict[str, str]]:
+    return list(csv.DictReader(file.read_text().splitlines()))
+
+
+@pytest.mark.slow
+def test_corrections_change_the_east_and_the_west_building(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     write_inputs()
-    sensors = list(csv.DictReader(REGISTRY.read_text().splitlines()))
-    (late,) = csv.DictReader(LATE_READING.read_text().splitlines())
-    on_time = [late | {"event_time": f"2026-06-01T{time}:00Z", "value": 20.0} for time in ("06:00", "07:05")]
+    sensors = [row | {"removed": row["removed"] == "true"} for row in read_rows(REGISTRY) + read_rows(DELETION)]
+    [late] = read_rows(LATE_READING)
+    on_time = late | {"event_time": "2026-06-01T06:59:00Z", "value": 20.0}
+    readings = [on_time | {"sensor_id": f"sensor-000{number}"} for number in (0, 3, 7)]
+    readings.append(late | {"value": float(late["value"])})
 
-    result = testing.run(DECLARATION, [*on_time, late | {"value": float(late["value"])}], lookups={"sensors": sensors})
+    result = testing.run(Declaration.from_sql(VIEWS.read_text()), {"iot.readings": readings, "sensors": sensors})
 
-    row = result.tables["building_hour"][0]
-    assert (row["building"], row["readings"], row["max"]) == ("east", 2, 99)
-    assert result.late
+    rows = {row["building"]: (row["readings"], row["peak"]) for row in result.tables["building_hour"]}
+    assert rows == {"east": (2, 99), "west": (1, 20)}
