@@ -4,10 +4,12 @@ import os
 from collections.abc import Sequence
 from pathlib import Path
 
+from fluvial.cli import ALL, SLOW_SECONDS
 from fluvial.cli.change import apply
 from fluvial.cli.console import progress
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import SettingsError
+from fluvial.monitoring.servers import require
 from fluvial.settings import load_settings
 from fluvial.stream_apps.loading import load_undeployed_catalog
 
@@ -43,6 +45,7 @@ def check_files(files: Sequence[Path]) -> str:
 
 def deploy() -> str:
     """Apply the declarations, copy their external topics, and return the command that the user most likely needs next."""
+    require(settings_for({}), ALL, SLOW_SECONDS)  # some of them may not be local
     apply()
     settings, catalog = settings_and_catalog()
     if not catalog.external_topics(settings.worker.pipelines):
