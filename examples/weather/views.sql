@@ -22,5 +22,5 @@ SELECT window_start, count(*) AS stations, sum(total) / sum(measured) AS tempera
 FROM hours GROUP BY ALL;
 
 CREATE MATERIALIZED VIEW station_latest AS
-SELECT station, event_time, temperature, humidity, wind_speed FROM observations
+SELECT station, event_time AS window_start, temperature, humidity, wind_speed FROM observations
 QUALIFY row_number() OVER (PARTITION BY station ORDER BY event_time DESC, sequence DESC) = 1;
