@@ -149,7 +149,7 @@ bench-peers: $(VENV)/.wheel ## benchmark of the worker and of comparable tools, 
 bench-parts: $(VENV)/.wheel ## benchmark of import, gateway, sink, queries and replay; AGAINST as above
 	$(BIN)/python tests/bench/run.py --suite parts $(if $(AGAINST),--against $(AGAINST))
 
-bench-nexmark: $(VENV)/.wheel ## five queries of Nexmark, with fluvial and with Flink SQL
+bench-nexmark: $(VENV)/.wheel ## Nexmark's queries as views, next to Flink SQL
 	$(BIN)/python tests/bench/run.py --suite nexmark
 
 bench-costs: $(VENV)/.wheel ## benchmark of the worker with more keys, more partitions and other windows

@@ -4,7 +4,7 @@ import asyncio
 import shutil
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from statistics import median
@@ -111,9 +111,16 @@ class Sizes:
     flink_slots: tuple[int, ...] = (1, 2)
 
 
+def change_settings(settings: Settings, sections: Mapping[str, Mapping[str, object]]) -> Settings:
+    """Return settings with other values in some sections."""
+    return settings.model_copy(
+        update={section: getattr(settings, section).model_copy(update=values) for section, values in sections.items()}
+    )
+
+
 def without_bulk_load(settings: Settings) -> Settings:
     """Return settings with which a sink writes all rows over CQL."""
-    return settings.model_copy(update={"cassandra": settings.cassandra.model_copy(update={"bulk_load": False})})
+    return change_settings(settings, {"cassandra": {"bulk_load": False}})
 
 
 def _delete_old_entries(folder: Path) -> None:
@@ -128,6 +135,7 @@ class Bench:
     """The servers of the benchmark, started on first use and stopped by `close`; or those of a running ``cluster``.
 
     ``release`` is the installation that a case measures, ``compiled`` what has been compiled for the installations.
+    ``resources`` are shared by several cases, and are released before the servers stop.
     """
 
     def __init__(self, build: Path, sizes: Sizes, echo: Callable[[str], None], cluster: Path | None = None) -> None:
@@ -138,6 +146,7 @@ class Bench:
         self.release = THIS_RELEASE
         self.compiled: set[tuple[Release, str]] = set()
         self.are_servers_warm = False
+        self.resources = ExitStack()
         self._owns_servers = cluster is None
         if cluster is None:
             self._kafka = LocalCluster(build / "bench-kafka", ClusterSpec(brokers=1, nodes=0, ports="any"))
@@ -192,7 +201,10 @@ class Bench:
 
     def close(self) -> None:
         """Stop the servers; the input topics are kept for the next run."""
-        self._run_only()
+        try:
+            self.resources.close()
+        finally:
+            self._run_only()
 
     def topic(self, source: Input) -> str:
         """Return the name of an input topic; create it if necessary."""

@@ -19,12 +19,14 @@ import jvm
 import live
 import load
 import lookup_versions
+import nexmark
 import processes
 import replay
 import views
 import visibility
 import worker_start
 from bench import Bench, Result, result_of
+from nexmark_results import FLINK_CASES, VIEW_CASES
 from releases import ENVIRONMENT, THIS_RELEASE
 from workloads import Input, catalog_of
 
@@ -333,6 +335,11 @@ for _name in ("hopping", "sessions", "top", "four-fields", "meters"):
 COSTS |= _worker_case("lookup-1k", FEW_KEYS, "1k", pipeline="lookup")
 COSTS |= _worker_case("lookup-1m", _INPUTS["1m-keys"], "1k", pipeline="lookup")
 
+NEXMARK = {
+    **{case: Case(partial(nexmark.measure_fluvial, query), query) for query, case in VIEW_CASES.items()},
+    **{case: Case(partial(nexmark.measure_flink, query), query) for query, case in FLINK_CASES.items()},
+}
+
 JOINS = {"join": Case(joins.measure_fluvial, "join"), "flink-join": Case(joins.measure_flink, "join")}
 JSON_TOPICS = {
     "json-copier": Case(json_topics.measure_copier, "json-copier", prepare=json_topics.prepare),
@@ -362,6 +369,7 @@ SUITES: Mapping[str, Mapping[str, Case]] = {
     "peers": PEERS,
     "parts": PARTS,
     "costs": COSTS,
+    "nexmark": NEXMARK,
     "joins": JOINS,
     "json": JSON_TOPICS,
     "views": VIEWS,

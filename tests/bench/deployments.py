@@ -8,7 +8,7 @@ from pathlib import Path
 
 import load
 import processes
-from bench import Bench, without_bulk_load
+from bench import Bench, change_settings, without_bulk_load
 from releases import Release
 
 from fluvial.cassandra import connected
@@ -56,9 +56,7 @@ def new_deployment(
     servers = bench.servers()
     if not bench.release.can_bulk_load:
         servers = without_bulk_load(servers)
-    settings = servers.model_copy(
-        update={section: getattr(servers, section).model_copy(update=values) for section, values in sections.items()}
-    )
+    settings = change_settings(servers, sections)
     deployment = Deployment(settings, bench.release, bench.log(f"{name}-{run_id}"))
     _delete_topics(settings.kafka, kept_inputs or {})  # of a run that was killed
     try:

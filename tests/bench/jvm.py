@@ -50,4 +50,5 @@ def command(peers: Sequence[str], main_class: str, build: Path) -> tuple[str, ..
             main_file.unlink(missing_ok=True)
             raise CompilationError(done.stderr or done.stdout)
     opened = [flag for package in OPENED for flag in ("--add-opens", f"{package}=ALL-UNNAMED")]
-    return (java, *HEAP, *opened, "-cp", ":".join([str(classes), *libraries]), main_class)
+    class_path = [str(classes), str(SOURCES / f"{main_class}.resources"), *libraries]
+    return (java, *HEAP, *opened, "-cp", ":".join(class_path), main_class)

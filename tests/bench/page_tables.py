@@ -7,6 +7,7 @@ import backfill
 import live
 import worker_start
 from bench import Result, Results
+from nexmark_results import VIEW_CASES, average_results, pair_results
 
 Columns = Mapping[str, Callable[[Result], float | None]]
 
@@ -72,7 +73,32 @@ def format_tables(results: Results) -> str:
             if case in results
         ]
         tables.append(_format_table(["program", *columns], rows))
-    return "\n\n".join(filter(None, tables))
+    return "\n\n".join(filter(None, [*tables, _format_nexmark(results)]))
+
+
+def _format_nexmark(results: Results) -> str:
+    pairs = pair_results(results)
+    rows = [
+        _compare_with_flink(query, results[case], pairs[query][1] if query in pairs else None)
+        for query, case in VIEW_CASES.items()
+        if case in results
+    ]
+    if pairs:
+        view_mean = average_results([view for view, _ in pairs.values()])
+        job_mean = average_results([job for _, job in pairs.values()])
+        rows.append(_compare_with_flink(f"**geometric mean of {len(pairs)}**", view_mean, job_mean))
+    return _format_table(["query", "fluvial, events/s", "Flink SQL", "ratio", "fluvial, peak MB", "Flink SQL"], rows)
+
+
+def _compare_with_flink(label: str, view: Result, job: Result | None) -> list[str]:
+    return [
+        label,
+        _format_figure(view.events_per_second),
+        _format_figure(job.events_per_second) if job else "",
+        f"{view.events_per_second / job.events_per_second:.2f}" if job else "",
+        _format_figure(view.peak_mb),
+        _format_figure(job.peak_mb) if job else "",
+    ]
 
 
 def _format_table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:

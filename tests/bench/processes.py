@@ -98,7 +98,7 @@ class Service:
     def require_running(self) -> None:
         """Raise `MeasuredFailedError` if the command has ended."""
         if self.child.poll() is not None:
-            raise MeasuredFailedError(f"a service exited with status {self.child.returncode}: {_quote(self.log)}")
+            raise MeasuredFailedError(f"a service exited with status {self.child.returncode}: {quote_log(self.log)}")
 
 
 def cpu_seconds(pid: int) -> float:
@@ -164,7 +164,7 @@ def call(command: Sequence[str], log: Path, environment: Mapping[str, str]) -> s
             _end(child)
     lines = out.decode().splitlines()
     if child.returncode != 0 or not lines:
-        raise MeasuredFailedError(f"{command[1]} exited with status {child.returncode}: {_quote(log)}")
+        raise MeasuredFailedError(f"{command[1]} exited with status {child.returncode}: {quote_log(log)}")
     return lines[-1]
 
 
@@ -203,7 +203,7 @@ def measure(command: Sequence[str], log: Path, environment: Mapping[str, str] | 
         seconds, (_, status, resources) = time.perf_counter() - started, ended
         child.returncode = os.waitstatus_to_exitcode(status)
     if child.returncode != 0:
-        raise MeasuredFailedError(f"{Path(command[0]).name} exited with status {child.returncode}: {_quote(log)}")
+        raise MeasuredFailedError(f"{Path(command[0]).name} exited with status {child.returncode}: {quote_log(log)}")
     return Usage(seconds, resources.ru_utime + resources.ru_stime, tuple(peaks.values()), start_seconds)
 
 
@@ -234,9 +234,9 @@ def _follow(children: Sequence[Child], lines: Lines, events: int, log: Path) -> 
             i, line = lines.get(timeout=STALL_SECONDS)
         except queue.Empty:
             problem = f"no progress for {STALL_SECONDS:.0f} s after {handled} events"
-            raise MeasuredFailedError(f"{problem}: {_quote(log)}") from None
+            raise MeasuredFailedError(f"{problem}: {quote_log(log)}") from None
         if line is None:
-            raise MeasuredFailedError(f"process {i + 1} exited after {handled[i]} of {events} events: {_quote(log)}")
+            raise MeasuredFailedError(f"process {i + 1} exited after {handled[i]} of {events} events: {quote_log(log)}")
         if not line.startswith("at "):
             continue
         handled[i] = int(line[3:])
@@ -255,6 +255,7 @@ def _end(child: Child) -> None:
             child.wait()
 
 
-def _quote(log: Path) -> str:
+def quote_log(log: Path) -> str:
+    """Return the name of a log and its last lines, for an error message."""
     lines = log.read_text(errors="replace").splitlines()[-12:]
     return "\n    ".join([f"see {log}", *lines])

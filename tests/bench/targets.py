@@ -3,10 +3,12 @@
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from statistics import geometric_mean
 
 import live
 import worker_start
 from bench import Results
+from nexmark_results import ALL_CASES, compare_memory, compare_rates
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +69,17 @@ TARGETS = (
     _at_most("live", live.MEDIAN, 400),
     Target("live ÷ flink-live, 99th percentile", ("live", "flink-live"), _compare_p99, at_most=1),
     _at_most("start", worker_start.UNTIL_READING, 3_000),
+    Target(
+        "Nexmark ÷ Flink, geometric mean", ALL_CASES, lambda results: geometric_mean(compare_rates(results)), at_least=2
+    ),
+    Target("Nexmark ÷ Flink, worst query", ALL_CASES, lambda results: min(compare_rates(results)), at_least=0.7),
+    Target(
+        "Nexmark ÷ Flink, memory, geometric mean",
+        ALL_CASES,
+        lambda results: geometric_mean(compare_memory(results)),
+        at_most=1,
+    ),
+    Target("Nexmark ÷ Flink, memory, worst query", ALL_CASES, lambda results: max(compare_memory(results)), at_most=1),
     *(_faster(worker, flink, 2.5) for worker, flink in _WORKERS.items()),
     *(_cheaper(worker, flink, 3) for worker, flink in _WORKERS.items()),
     _faster("lookup-1k", "worker-1k", 0.7),

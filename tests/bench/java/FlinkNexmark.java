@@ -1,0 +1,113 @@
+import java.io.BufferedReader;
+import java.io.InputStreamReader;
+import java.util.HashMap;
+import java.util.Locale;
+import java.util.Map;
+import java.util.concurrent.CompletableFuture;
+import org.apache.flink.configuration.Configuration;
+import org.apache.flink.table.annotation.DataTypeHint;
+import org.apache.flink.table.api.TableEnvironment;
+import org.apache.flink.table.api.TableResult;
+import org.apache.flink.table.data.StringData;
+import org.apache.flink.table.functions.FunctionContext;
+import org.apache.flink.table.functions.ScalarFunction;
+
+/**
+ * Runs jobs of Flink SQL one after the other in one JVM, like a session cluster: FlinkNexmark SLOTS SIDE_INPUT_ROWS.
+ *
+ * <p>Each line of the input is a job: statements between tabs, of which the last is an INSERT. The answer is a line of
+ * JSON with its measurements from the first record to its end, or "null" if it has failed.
+ */
+public final class FlinkNexmark {
+  private static final long MEMORY_POLL_MILLIS = 100;
+  // There are no checkpoints: a job is much shorter than a usual interval.
+  private static final Map<String, String> SETTINGS =
+      Map.of(
+          "table.exec.mini-batch.enabled", "true",
+          "table.exec.mini-batch.allow-latency", "2 s",
+          "table.exec.mini-batch.size", "50000",
+          "table.optimizer.distinct-agg.split.enabled", "true",
+          "table.local-time-zone", "UTC",
+          "pipeline.object-reuse", "true",
+          "state.backend.type", "hashmap",
+          "taskmanager.memory.managed.size", "512mb",
+          "restart-strategy.type", "none");
+
+  public static void main(String[] args) throws Exception {
+    BufferedReader input = new BufferedReader(new InputStreamReader(System.in));
+    for (String line = input.readLine(); line != null; line = input.readLine()) {
+      try {
+        Configuration configuration = Configuration.fromMap(SETTINGS);
+        configuration.setString("parallelism.default", args[0]);
+        TableEnvironment tables = TableEnvironment.create(configuration);
+        tables.createTemporaryFunction("count_c", new CountC());
+        tables.createTemporaryFunction("look_up_label", new LookUpLabel(Integer.parseInt(args[1])));
+        System.out.println(measure(tables, line.split("\t")));
+      } catch (Exception failure) {
+        for (Throwable cause = failure; cause != null; cause = cause.getCause()) {
+          System.err.println(cause);
+        }
+        System.out.println("null");
+      }
+    }
+    System.exit(0);
+  }
+
+  private static String measure(TableEnvironment tables, String[] statements) throws Exception {
+    System.gc(); // the garbage of the previous job must cost this one neither time nor memory
+    FramedAvro.FIRST_READ.set(null);
+    TableResult result = null;
+    for (String statement : statements) {
+      result = tables.executeSql(statement);
+    }
+    CompletableFuture<JvmUsage.Clocks> ending =
+        result.getJobClient().orElseThrow().getJobExecutionResult().thenApply(ignored -> JvmUsage.Clocks.now());
+    long peakBytes = 0;
+    do {
+      peakBytes = Math.max(peakBytes, JvmUsage.readNeededBytes());
+      Thread.sleep(MEMORY_POLL_MILLIS);
+    } while (!ending.isDone());
+    JvmUsage.Clocks end = ending.get();
+    JvmUsage.Clocks start = FramedAvro.FIRST_READ.get();
+    return String.format(
+        Locale.ROOT,
+        "{\"seconds\": %f, \"cpu_seconds\": %f, \"peak_mb\": %f, \"figures\": {\"seconds of JIT compilers\": %f}}",
+        end.wall() - start.wall(),
+        end.cpu() - start.cpu(),
+        peakBytes / 1e6,
+        end.compiling() - start.compiling());
+  }
+
+  /** The user-defined function of q14. */
+  public static final class CountC extends ScalarFunction {
+    public long eval(@DataTypeHint(value = "STRING", bridgedTo = StringData.class) StringData text) {
+      long count = 0;
+      for (byte letter : text.toBytes()) {
+        count += letter == 'c' ? 1 : 0;
+      }
+      return count;
+    }
+  }
+
+  /** The side input of q13 in memory, which is the least that a lookup join costs. */
+  public static final class LookUpLabel extends ScalarFunction {
+    private final int rows;
+    private transient Map<Long, String> labels;
+
+    public LookUpLabel(int rows) {
+      this.rows = rows;
+    }
+
+    @Override
+    public void open(FunctionContext context) {
+      labels = new HashMap<>();
+      for (long id = 0; id < rows; id++) {
+        labels.put(id, Long.toString(id));
+      }
+    }
+
+    public String eval(Long id) {
+      return labels.get(id);
+    }
+  }
+}
