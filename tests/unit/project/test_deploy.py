@@ -206,7 +206,11 @@ def test_bill_of_materials_has_all_locked_packages() -> None:
     lock = (ROOT / "requirements.lock").read_text()
     script = [sys.executable, str(ROOT / "deploy" / "sbom.py")]
     done = subprocess.run(script, input=lock, capture_output=True, text=True, check=True)
-    components = json.loads(done.stdout)["components"]
+    listed = json.loads(done.stdout)["components"]
+    licences = "".join(path.read_text() for path in (ROOT / "src/fluvial/page/static/vendor").glob("*/LICENSE"))
+    vendored = set(re.findall(r"^== (\S+) (\S+) ==$", licences, re.MULTILINE))
+    assert {(c["name"], c["version"]) for c in listed if c["purl"].startswith("pkg:npm/")} == vendored
+    components = [c for c in listed if c["purl"].startswith("pkg:pypi/")]
     assert [(c["name"], c["version"]) for c in components] == re.findall(r"^([\w.-]+)==([^\s;]+)", lock, re.MULTILINE)
     hashes = [h["content"] for c in components for f in c["externalReferences"] for h in f["hashes"]]
     assert hashes == re.findall(r"sha256:(\w+)", lock)
