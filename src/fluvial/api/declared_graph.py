@@ -7,6 +7,7 @@ from pydantic import BaseModel, Field
 
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.views.costs import describe_node, estimate_costs, name_strategy
 from fluvial.plan.views.nodes import SHUFFLE
 from fluvial.plan.views.planned import PlannedView
 
@@ -20,6 +21,15 @@ class GraphInput(BaseModel):
     is_repartitioned: bool = False
 
 
+class PlanStep(BaseModel):
+    """A step of a view, as `fluvial explain` shows it."""
+
+    description: str
+    inputs: list[int] = Field(description="the steps that it reads, counted from 1")
+    strategy: str = Field(description="how it finds its changed rows")
+    costs: list[str] = Field(description="the work for one changed row")
+
+
 class GraphNode(BaseModel):
     """A declared topic, lookup, join, pipeline, view or alert rule."""
 
@@ -30,6 +40,8 @@ class GraphNode(BaseModel):
     inputs: list[GraphInput] = []
     topic: str | None = Field(None, description="the full name of the topic that has its records")
     reads: list[str] = Field([], description="the topics in which workers or copiers can be behind with it")
+    sql: str | None = Field(None, description="the SELECT of a view")
+    steps: list[PlanStep] = Field([], description="the plan of a view")
 
 
 def describe_graph(
@@ -113,6 +125,16 @@ def _nodes_of_view(view: PlannedView, catalog: Catalog) -> Iterator[GraphNode]:
         inputs=[GraphInput(node=topic, is_repartitioned=SHUFFLE in view.topics) for topic in topics],
         topic=view.result_topic,
         reads=list(view.topics.values()),
+        sql=view.declared.select,
+        steps=[
+            PlanStep(
+                description=describe_node(view, node),
+                inputs=[view.nodes.index(one) + 1 for one in node.inputs],
+                strategy=name_strategy(node),
+                costs=[cost.work for cost in estimate_costs(view, node)],
+            )
+            for node in view.nodes
+        ],
     )
 
 

@@ -46,12 +46,14 @@ class ApiError(FluvialError):
         hint: str = "",
         retry_after_seconds: float | None = None,
         estimate: int | None = None,
+        position: int | None = None,
         allowed_method: str = "GET",
     ) -> None:
         super().__init__(message, hint=hint)
         self.kind = kind
         self.where = where
         self.estimate = estimate
+        self.position = position
         self.allowed_method = allowed_method
         self.retry_after_seconds = retry_after_seconds
 
@@ -70,6 +72,7 @@ class Problem(BaseModel):
     estimate: int | None = Field(
         None, description="of a statement that would read too much: a `max_read` that allows it"
     )
+    position: int | None = Field(None, description="of an error in a statement: the number of code points before it")
 
 
 def response(e: ApiError) -> JSONResponse:
@@ -79,6 +82,8 @@ def response(e: ApiError) -> JSONResponse:
         "type": f"urn:fluvial:problem:{e.kind}", "title": title, "status": status, "detail": e.message,
     }  # fmt: skip
     body |= {name: text for name, text in (("where", e.where), ("next", e.hint), ("estimate", e.estimate)) if text}
+    if e.position is not None:
+        body["position"] = e.position
     headers = {"Cache-Control": "no-store"}
     if e.retry_after_seconds is not None:
         headers["Retry-After"] = str(max(1, math.ceil(e.retry_after_seconds)))

@@ -99,4 +99,5 @@ def _problem(error: FluvialError, max_read_ceiling: int | None) -> ApiError:
             )
         case _:
             return ApiError("unavailable", error.message[:300], hint=error.hint, retry_after_seconds=5)
-    return ApiError(kind, error.message, where="sql", hint=error.hint)
+    position = error.position if isinstance(error, StatementError) else None
+    return ApiError(kind, error.message, where="sql", hint=error.hint, position=position)

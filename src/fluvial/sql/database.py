@@ -22,7 +22,7 @@ from fluvial.sql.errors import ForbiddenTableError, LimitError, StatementError, 
 from fluvial.sql.gaps import FilledResultTable
 from fluvial.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.sql.sources import Permissions, Scan, Source, WholeTable
-from fluvial.sql.statements import References, check_text, find_references
+from fluvial.sql.statements import References, check_text, find_position, find_references
 from fluvial.sql.store import CassandraStore, Store
 from fluvial.sql.tables import SqlTable, find_tables
 from fluvial.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
@@ -185,7 +185,7 @@ class Database:
         self, sandbox: Sandbox, statement: str, options: Options, deadline: Deadline
     ) -> tuple[dict[str, Source], dict[str, Demand], str]:
         references = find_references(statement, sandbox.parse(statement, deadline))
-        sources = self._sources(references, options)
+        sources = self._sources(statement, references, options)
         named = references.tables | {call.name for call in references.filled}
         tables = {name: source for name, source in sources.items() if name in named}
         ddl = options.macros + "".join(_create_table(name, source) for name, source in sources.items())
@@ -206,7 +206,7 @@ class Database:
             demands = plan_in(zone)
         return sources, demands, zone
 
-    def _sources(self, references: References, options: Options) -> dict[str, Source]:
+    def _sources(self, statement: str, references: References, options: Options) -> dict[str, Source]:
         """Return the tables that exist for a statement: those that it names and that its caller may read."""
         readable = self._readable(options.permissions)
         sources: dict[str, Source] = {
@@ -217,7 +217,7 @@ class Database:
         filled = {call.table.lower() for call in references.filled}
         for name in sorted((references.tables - references.own_tables - sources.keys()) | filled):
             if name not in readable:
-                raise self._missing(name, readable)
+                raise self._missing(name, readable, find_position(statement, references.table_offsets.get(name)))
         for name, table in readable.items():
             if name in references.tables or (references.lists_tables and table.is_listed()):
                 sources.setdefault(name, table.source())
@@ -231,13 +231,13 @@ class Database:
         tables = sorted(self._tables[1].items())
         return {name: table for name, table in tables if not table.permission or permissions.may_read(table.permission)}
 
-    def _missing(self, name: str, readable: Mapping[str, SqlTable]) -> StatementError:
+    def _missing(self, name: str, readable: Mapping[str, SqlTable], position: int | None) -> StatementError:
         hint = f"the tables are {', '.join(readable)}"
         if name in self._tables[1]:
-            return ForbiddenTableError(f"the API key has no read access to {name}", hint=hint)
+            return ForbiddenTableError(f"the API key has no read access to {name}", hint=hint, position=position)
         if similar := difflib.get_close_matches(name, readable, n=1, cutoff=0.8):
             hint = f"did you mean {similar[0]}? SHOW TABLES lists all"
-        return UnknownTableError(f"there is no table {name[:100]}", hint=hint)
+        return UnknownTableError(f"there is no table {name[:100]}", hint=hint, position=position)
 
 
 class _Reader:

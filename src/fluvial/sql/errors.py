@@ -4,7 +4,14 @@ from fluvial.query.plan import QueryError, QueryTooLargeError
 
 
 class StatementError(QueryError):
-    """A statement is invalid, does more than read, or fails on its data."""
+    """A statement is invalid, does more than read, or fails on its data.
+
+    ``position`` is the index of the cause in its text, if that is known.
+    """
+
+    def __init__(self, message: str, *, hint: str = "", position: int | None = None) -> None:
+        super().__init__(message, hint=hint)
+        self.position = position
 
 
 class NotUnderstoodError(StatementError):

@@ -5,7 +5,7 @@ useful messages: `fluvial.sql.demands` checks the plan, and the sandbox has no a
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.sql.errors import NotUnderstoodError, StatementError
@@ -47,6 +47,7 @@ class References:
         filled: its calls of ``fill_gaps``.
         lists_tables: whether it uses SHOW TABLES or ``information_schema``.
         uses_windows: whether it calls one of `WINDOW_FUNCTIONS`.
+        table_offsets: where the tables of its FROM clauses are named, for `find_position`.
     """
 
     tables: frozenset[str]
@@ -54,6 +55,7 @@ class References:
     filled: frozenset[FilledTable]
     lists_tables: bool
     uses_windows: bool = False
+    table_offsets: Mapping[str, int | None] = field(default_factory=dict)
 
 
 def check_text(statement: str) -> None:
@@ -80,7 +82,10 @@ def find_references(statement: str, parsed: Node) -> References:
         raise _not_reading() if parsed["error_type"] == "not implemented" else located_error(statement, parsed)
     if len(parsed["statements"]) != 1:
         raise StatementError(f"{len(parsed['statements'])} statements were given", hint="send one SELECT at a time")
-    tables, own_tables, filled, lists_tables = set(), set(), set(), False
+    table_offsets = {}
+    own_tables = set()
+    filled = set()
+    lists_tables = False
     windowed = set()
     for node in walk(parsed["statements"]):
         kind = node.get("type")
@@ -95,7 +100,7 @@ def find_references(statement: str, parsed: Node) -> References:
             elif qualifiers:
                 raise NotUnderstoodError(f"there is no schema {'.'.join(qualifiers)}", hint=f"write only {name}")
             else:
-                tables.add(name)
+                table_offsets[name] = node.get("query_location")
         elif kind == "SHOW_REF" and "query" not in node:
             if node.get("table_name", "").strip('"').lower() not in ("tables", "__show_tables_expanded"):
                 raise StatementError("SHOW only lists tables", hint="use SHOW TABLES, or DESCRIBE and a table")
@@ -111,7 +116,12 @@ def find_references(statement: str, parsed: Node) -> References:
         elif kind == "FUNCTION" and node["function_name"].lower() in _REFUSED_FUNCTIONS:
             raise refused_function(node["function_name"])
     return References(
-        frozenset(tables | windowed), frozenset(own_tables), frozenset(filled), lists_tables, bool(windowed)
+        frozenset(table_offsets.keys() | windowed),
+        frozenset(own_tables),
+        frozenset(filled),
+        lists_tables,
+        bool(windowed),
+        table_offsets,
     )
 
 
@@ -126,17 +136,25 @@ def walk(tree: Any) -> Iterator[Node]:
         pending += [child for child in value if isinstance(child, dict | list)]
 
 
+def find_position(statement: str, byte_offset: int | str | None) -> int | None:
+    """Return the index in a statement of one of DuckDB's offsets, which count UTF-8 bytes; None if there is no offset."""
+    if byte_offset is None or not str(byte_offset).isdigit():
+        return None
+    return len(statement.encode()[: int(byte_offset)].decode(errors="ignore"))
+
+
 def located_error(statement: str, error: Node) -> StatementError:
     """Return an error of DuckDB's parser or binder, with its place in the statement."""
     message = error["error_message"][:1_000]
-    if str(error.get("position", "")).isdigit():
-        before = statement.encode()[: int(error["position"])].decode(errors="ignore").split("\n")
+    position = find_position(statement, error.get("position"))
+    if position is not None:
+        before = statement[:position].split("\n")
         message = f"line {len(before)}, column {len(before[-1]) + 1}: {message}"
     hint = "correct the statement; SHOW TABLES and DESCRIBE list tables and columns"
     column = message.partition('Referenced column "')[2].partition('"')[0]
     if column and f'"{column}"' in statement:
         hint = f"if you mean a text, write '{column}': double quotes name a column; DESCRIBE lists the columns"
-    return NotUnderstoodError(message, hint=hint)
+    return NotUnderstoodError(message, hint=hint, position=position)
 
 
 def refused_function(name: str) -> StatementError:

@@ -38,3 +38,4 @@ def test_the_sql_of_a_view_is_as_confidential_as_the_graph(catalog):
     assert declared.views[-1].sql.strip() == "SELECT item FROM sales"
     assert [(view.name, view.sql) for view in declared.visible_to(access).views] == [("items", None)]
     assert [node.name for node in declared.graph if any(edge.is_repartitioned for edge in node.inputs)] == ["shares"]
+    assert declared.visible_to(access).graph is None

@@ -211,3 +211,8 @@ def test_no_text_is_written_under_the_name_of_a_workbook(commands, options):
 async def test_large_json_arrives_complete(post):
     rows = (await post("SELECT string_agg(md5(range::VARCHAR), '') FROM range(20000)")).json()["rows"]
     assert len(rows[0][0]) == 32 * 20_000
+
+
+@pytest.mark.parametrize("statement", ["SELECT 'é🌊',\n  nope", "SELECT 'é🌊' FROM nope", "SELECT 'é🌊' AS a nope"])
+async def test_a_problem_has_the_position_of_its_cause(post, statement):
+    assert (await post(statement)).json()["position"] == statement.index("nope")
