@@ -147,6 +147,8 @@ def test_the_page_shows_sql_rows_charts_and_graph(api, chromium):
         page.on("pageerror", lambda error: errors.append(str(error)))
         page.goto("/")
         expect(page.locator(".definition")).to_contain_text("sum(price) AS revenue")
+        expect(page.locator(".titleline .tags")).to_contain_text("no worker")
+        expect(page.locator(".plan li").first).to_contain_text("read ")
         expect(page.locator(".result tbody tr")).to_have_count(4)
         expect(page.locator("canvas")).to_have_count(2)
         page.get_by_label("Zoom in").click()

@@ -6,6 +6,7 @@ import json
 import re
 from typing import Any
 
+import duckdb
 import pyarrow as pa
 
 from fluvial.output.tabular import escape_formulas
@@ -38,8 +39,10 @@ def test_modules_are_short() -> None:
     assert [p.name for p in OWN if p.suffix == ".js" and len(p.read_text().splitlines()) > 250] == []
 
 
-def test_license_of_uplot_is_included() -> None:
-    assert "MIT License" in (STATIC / "vendor" / "uplot" / "LICENSE").read_text()
+def test_each_library_has_its_licence() -> None:
+    folders = sorted((STATIC / "vendor").iterdir())
+    assert [folder.name for folder in folders] == ["codemirror", "dagre", "uplot"]
+    assert all("Permission is hereby granted" in (folder / "LICENSE").read_text() for folder in folders)
 
 
 def evaluate_in(opened: OpenedPage, module: str, expression: str) -> Any:
@@ -139,13 +142,37 @@ def test_rollups_without_rows_of_the_range_or_with_too_many_are_skipped(opened: 
     assert evaluate_in(opened, "resolution", expression) == [0, 1, 2, 1, 1, 0]
 
 
-def test_graph_has_no_overlapping_nodes_and_side_inputs_are_next_to_their_reader(opened: OpenedPage) -> None:
-    inputs = {"ext": "", "a": "ext", "b": "", "join": "a b", "hour": "join", "stores": "", "day": "hour stores"}
-    inputs |= {"latest": "a", "other": "", "total": "other"}
+def test_graph_fills_the_width_and_nothing_overlaps(opened: OpenedPage) -> None:
+    inputs = {"a": "", "b": "", "join": "a b", "hour": "join", "stores": "", "day": "hour stores a"}
+    inputs |= {"latest": "a", "other": "", "total": "other", "alone": ""}
     nodes = [{"id": name, "inputs": [{"node": node} for node in text.split()]} for name, text in inputs.items()]
-    places = evaluate_in(opened, "views/graph-layout", f"Object.fromEntries(m.layOut({nodes}))")
-    assert len({(place["column"], place["row"]) for place in places.values()}) == len(nodes)
-    assert {places[name]["column"] - places[node]["column"] for name in inputs for node in inputs[name].split()} == {1}
+    heights = [[name, 20 * len(name)] for name in inputs]
+    expression = f"((g) => [[...g.boxes.values()], g.edges])(m.layOut({nodes}, 1400, () => new Map({heights})))"
+    boxes, edges = evaluate_in(opened, "views/graph-layout", expression)
+
+    assert 1390 < max(box["x"] + box["width"] for box in boxes) <= 1400
+    crossings = [point for edge in edges for point in edge["points"][1:-1:2]]
+    assert len(crossings) == 2
+    for box in boxes:
+        column = [other for other in [*boxes, *crossings] if other["x"] == box["x"]]
+        assert [other for other in column if box["y"] <= other["y"] <= box["y"] + box["height"]] == [box]
+    ends = {(point["x"], point["y"]) for edge in edges for point in (edge["points"][0], edge["points"][-1])}
+    assert len(ends) == 2 * len(edges) == 16
+
+
+def test_sparkline_connects_rare_readings_but_not_across_an_outage(opened: OpenedPage) -> None:
+    points = [[minute, 1] for minute in (0, 15, 30, 45, 120)]
+    drawing = f"m.sparkline({points}, {{from: 0, to: 120, step: 1, width: 120, height: 22}}).innerHTML"
+    assert re.findall(r"[ML]|<circle", evaluate_in(opened, "spark", drawing)) == [*"MLLLM", "<circle"]
+
+
+def test_names_are_quoted_where_duckdb_needs_it(opened: OpenedPage) -> None:
+    with duckdb.connect() as database:
+        names = [name for (name,) in database.sql("SELECT keyword_name FROM duckdb_keywords()").fetchall()]
+        names += ['a "b"', "1st"]
+        quoted = evaluate_in(opened, "sql/words", f"{json.dumps(names)}.map(m.quoteName)")
+        database.register("words", pa.table({name: [name] for name in names}))
+        assert database.sql(f"SELECT {', '.join(quoted)} FROM words").fetchall() == [tuple(names)]
 
 
 def test_spreadsheets_get_the_same_texts_as_from_the_api(opened: OpenedPage) -> None:

@@ -7,7 +7,7 @@ import pytest
 from playwright.sync_api import Page, Route, expect
 
 from support.chromium import OpenedPage
-from support.fake_rows import MARKUP
+from support.fake_rows import MARKUP, NEWEST
 
 pytestmark = pytest.mark.extended
 
@@ -38,9 +38,13 @@ def test_devices_are_sorted_searched_and_linked_without_reading_them_again(opene
 
 def test_silent_devices_are_those_behind_the_newest_one(opened: OpenedPage) -> None:
     page = open_fleet(opened)
-    expect(page.locator(".titleline .tag")).to_have_text("10 silent")
+    expect(page.locator(".titleline .tag")).to_have_text("all silent, 10 stopped earlier")
     expect(page.locator(".verdict")).to_contain_text("Nothing has arrived from any device")
-    page.get_by_label("Only silent").check()
+    page.get_by_label("Only stopped earlier").check()
+    expect(page.locator(".fleet tbody .tag")).to_have_text(["stopped 1 d earlier"] * 10)
+    page.evaluate(f"void (Date.now = () => {NEWEST})")
+    page.get_by_label("Silent after").select_option("1h")
+    expect(page.locator(".titleline .tag")).to_have_text("10 silent")
     expect(page.locator(".fleet tbody .tag")).to_have_text(["silent for 1 d"] * 10)
     page.get_by_label("Silent after").select_option("7d")
     expect(page.locator(".state.empty")).to_contain_text("No silent devices")

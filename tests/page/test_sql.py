@@ -1,5 +1,6 @@
 """The SQL tab: statements, results as tables and charts, errors and downloads."""
 
+import pytest
 from playwright.sync_api import Page, expect
 
 from support.chromium import OpenedPage
@@ -25,10 +26,13 @@ def test_times_and_numbers_are_lines_per_text(opened: OpenedPage) -> None:
     expect(page.locator(".result tbody tr").nth(1).locator("td")).to_have_text([MARKUP, "2026-03-01 12:59", "0.5", "2"])
     assert opened.api.statements == [{"sql": "SELECT '&' -- 100%"}]
     assert (page.locator("img").count(), low_contrast_texts(page)) == (0, [])
+    expect(page.locator(".result tbody tr").last).to_be_in_viewport()
+    expect(page.locator("canvas").first).to_be_in_viewport()
     page.set_viewport_size({"width": 390, "height": 844})
     page.reload()
-    expect(page.get_by_label("Statement")).to_have_value("SELECT '&' -- 100%")
+    expect(page.get_by_label("Statement")).to_have_text("SELECT '&' -- 100%")
     expect(page.locator(".result tbody tr")).to_have_count(10)
+    expect(page.locator(".result tbody tr").first).to_be_in_viewport()
     assert overflow_px(page) == 0
 
 
@@ -76,3 +80,52 @@ def test_a_result_is_shown_in_its_own_zone_until_one_is_chosen(opened: OpenedPag
     page.get_by_label("Time zone").select_option("UTC")
     expect(page.locator(".result td")).to_have_text("2026-03-28 23:00")
     assert [statement.get("zone") for statement in opened.api.statements] == [None, "UTC"]
+
+
+def test_editor_highlights_and_completes_without_trapping_the_keyboard(opened: OpenedPage) -> None:
+    page = opened.go("/?view=sql")
+    expect(page.locator(".schema summary").first).to_have_text("author_sessions")
+    editor = page.get_by_label("Statement")
+    editor.press_sequentially("FROM netw")
+    page.get_by_role("option", name="network_minute").click()
+    page.keyboard.insert_text(" SELECT dist")
+    page.get_by_role("option", name="bigint").filter(has_text="distinct").click()
+
+    expect(editor).to_have_text('FROM network_minute SELECT "distinct"')
+    expect(editor.locator(".keyword")).to_have_text(["FROM", "SELECT"])
+    page.keyboard.press("Tab")
+    expect(page.get_by_role("button", name="Run")).to_be_focused()
+
+
+@pytest.mark.extended
+def test_an_error_is_underlined_until_the_statement_changes(opened: OpenedPage) -> None:
+    opened.expected.append("400")
+    page = opened.go("/?view=sql")
+    statement = "SELECT '🌊🌊',\n  nope FROM "
+    page.get_by_label("Statement").fill(statement)
+    for position, word in ((0, "SELECT"), (statement.index("nope"), "nope"), (len(statement), "FROM")):
+        opened.api.failing = {"/v1/sql": (400, {"title": "Invalid statement", "detail": MARKUP, "position": position})}
+        page.keyboard.press("Control+Enter")
+        expect(page.locator(".cm-lintRange-error")).to_have_text(word)
+    page.keyboard.press("Control+a")
+    page.keyboard.type("x")
+    expect(page.locator(".cm-lintRange-error")).to_have_count(0)
+
+
+@pytest.mark.extended
+def test_earlier_statements_are_recalled_and_those_of_a_key_are_forgotten_with_it(opened: OpenedPage) -> None:
+    page = run(opened, [("n", "integer")], [[1]])
+    history = page.locator(".history li")
+    expect(history).to_have_count(1)
+    opened.go("/?view=sql&sql=FROM+a")
+    expect(history).to_have_text(["FROM a", "SELECT '&' -- 100%"])
+    history.last.click()
+    expect(page.get_by_label("Statement")).to_have_text("SELECT '&' -- 100%")
+    page.get_by_label("Clear the history").click()
+    expect(history).to_have_count(0)
+
+    page.evaluate("sessionStorage.setItem('fluvial-api-key', 'first')")
+    page.get_by_role("button", name="Run").click()
+    expect(history).to_have_count(1)
+    page.evaluate("import('/static/js/api.js').then((api) => api.useApiKey('second'))")
+    assert "SELECT" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")

@@ -167,6 +167,34 @@ def test_pipeline_problems_have_one_line_each(opened: OpenedPage) -> None:
         "No sink is running: start fluvial run or fluvial sink",
         "The worker is 15 min behind in iot.readings and 2 more topics",
     ]
+    expect(opened.page.locator(".servers > span").last).to_have_text("downsinknot running")
+    expect(opened.page.locator("[data-name=sensor_hour] .tag").last).to_have_text("no sink")
+
+
+def test_a_view_in_the_graph_shows_its_sql_strategy_and_lag(opened: OpenedPage) -> None:
+    select = f"SELECT shop, median(price) * 2 AS twice FROM sales WHERE shop <> '{MARKUP}' GROUP BY ALL"
+    opened.api.views = f"""
+        CREATE TABLE sales (shop VARCHAR NOT NULL, sold TIMESTAMPTZ NOT NULL, price DOUBLE) WITH (key = 'shop', time = 'sold');
+        CREATE MATERIALIZED VIEW prices AS {select};"""
+    status = pipeline_view()
+    status["groups"][0]["topic"] = "sales"
+    page = opened.page
+    page.route("**/v1/pipeline", lambda route: route.fulfill(json=status))
+    show(opened, "pipeline")
+    expect(page.locator(".node.view .details")).to_have_text(["by shop", "recomputed"])
+    page.get_by_label("SQL and plan of prices").press("Enter")
+
+    expect(page.locator(".definition span").first).to_have_text("SELECT")
+    expect(page.locator(".definition")).to_have_text(select)
+    expect(page.locator(".plan")).to_contain_text("a change reads all rows with the same shop")
+    expect(page.locator(".sheet .tags")).to_have_text("worker 412 behind")
+    for scheme in ("light", "dark"):
+        page.emulate_media(color_scheme=scheme)
+        assert low_contrast_texts(page) == []
+    status["groups"][0]["lag"] = 0
+    expect(page.locator(".sheet .tags")).to_have_text("no lag")
+    page.keyboard.press("Escape")
+    expect(page.get_by_label("SQL and plan of prices")).to_be_focused()
 
 
 def test_unknown_lag_is_shown_as_unknown(opened: OpenedPage) -> None:

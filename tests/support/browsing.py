@@ -78,7 +78,7 @@ def _visit_views(page: Page, url: str, tables: list[str]) -> None:
         assert overflow_px(page) == 0, table
         page.get_by_role("navigation").get_by_role("link", name="Pipeline").click()
     page.get_by_role("navigation").get_by_role("link", name="SQL").click()
-    page.get_by_text("Tables and columns").click()
+    page.get_by_text("Tables and history").click()
     page.locator(".schema summary").first.click()
     page.get_by_role("link", name="Show some rows").first.click()
     page.locator(".result tbody tr").first.wait_for()

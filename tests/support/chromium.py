@@ -100,4 +100,4 @@ def opened(tab: Page, api: FakeApi) -> Iterator[OpenedPage]:
     tab.goto("about:blank")
     for event, listener in listeners.items():
         tab.remove_listener(event, listener)
-    assert opened.unexpected() == []
+    assert not opened.unexpected(), opened.unexpected()

@@ -33,7 +33,8 @@ PAGE_ROWS = 10_000
 class FakeApi:
     """The URL, the received requests and the state of the API. ``failing`` maps paths to a (status, problem) response.
 
-    ``pipelines`` are the shipped ones that run. ``statements`` are the bodies posted to /v1/sql, which returns ``result``.
+    ``pipelines`` are the shipped ones that run, and ``views`` further declarations in SQL.
+    ``statements`` are the bodies posted to /v1/sql, which returns ``result``.
     """
 
     url: str = ""
@@ -42,6 +43,7 @@ class FakeApi:
     key: str = ""
     empty: bool = False
     pipelines: str = ""
+    views: str = ""
     statements: list[dict[str, Any]] = field(default_factory=list)
     result: dict[str, Any] = field(default_factory=dict)
     live: list[str] = field(default_factory=list)
@@ -136,11 +138,12 @@ def _tables(state: FakeApi, params: Params) -> Any:
 
 
 @lru_cache
-def declaration_of(pipelines: str) -> Any:
+def declaration_of(pipelines: str, views: str = "") -> Any:
     """Return what the real API says about some shipped pipelines, raw readings and an alert rule."""
     settings = settings_from({"worker.pipelines": pipelines, "sink.raw_readings": not pipelines})
     rule = AlertRule("too-warm", "sensor_minute", Threshold(above=24), column="mean")
-    return describe_declaration(settings, load_catalog(settings, [Declaration(alerts=rule)])).model_dump(mode="json")
+    declarations = [Declaration(alerts=rule), *([Declaration.from_sql(views)] if views else [])]
+    return describe_declaration(settings, load_catalog(settings, declarations)).model_dump(mode="json")
 
 
 @lru_cache(64)
@@ -211,7 +214,7 @@ def _alerts(state: FakeApi, params: Params) -> Any:
 
 
 RESPONSES: dict[str, Callable[[FakeApi, Params], Any]] = {
-    "/v1/declaration": lambda state, params: declaration_of(state.pipelines),
+    "/v1/declaration": lambda state, params: declaration_of(state.pipelines, state.views),
     "/v1/sql": lambda state, params: state.result,
     "/v1/tables": _tables,
     "/v1/series": _series,

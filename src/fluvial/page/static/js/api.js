@@ -67,7 +67,7 @@ async function problemOf(response) {
   const body = type.includes("json") ? await response.json().catch(() => ({})) : {};
   const title = body.title ?? (response.statusText || `Status ${response.status}`);
   const wait = response.headers.get("retry-after");
-  return Object.assign(new Problem(response.status, title, body.detail ?? "", body.next ?? (wait ? `Try again in ${wait} s.` : "")), { estimate: body.estimate });
+  return Object.assign(new Problem(response.status, title, body.detail ?? "", body.next ?? (wait ? `Try again in ${wait} s.` : "")), { estimate: body.estimate, position: body.position });
 }
 
 export const getJson = async (path, params, signal) => (await ask(address(path, params), { signal })).json();

@@ -17,9 +17,9 @@ const COUNT_HEIGHT = 84;
 const TIME_LABELS = 32;
 
 export class ChartStack {
-  /** `onZoom(from, to)` and `onShift(range, {move, zoom})` ask for another range. */
-  constructor({ sync, onZoom, onShift }) {
-    Object.assign(this, { sync, onZoom, onShift, charts: [], widest: NARROWEST });
+  /** `onZoom(from, to)` and `onShift(range, {move, zoom})` ask for another range. No chart is higher than `maxHeight`. */
+  constructor({ sync, onZoom, onShift, maxHeight = Infinity }) {
+    Object.assign(this, { sync, onZoom, onShift, maxHeight, charts: [], widest: NARROWEST });
     this.panelsElement = h("div", { class: "panels" });
     this.readout = new Readout();
     this.element = h("div", { class: "stack" }, this.panelsElement, this.readout.element);
@@ -54,7 +54,7 @@ export class ChartStack {
       const height = panel.isCount && measures ? COUNT_HEIGHT : HEIGHTS[Math.min(measures || panels.length, HEIGHTS.length) - 1];
       const plot = new Plot({
         label: `Chart of ${[panel.subject, ...panel.columns.map(({ name }) => name)].filter(Boolean).join(", ")}. Arrow keys move the cursor, shift and arrows the range, plus and minus zoom.`,
-        height: height + (timeLabels ? TIME_LABELS : 0),
+        height: Math.min(height, this.maxHeight) + (timeLabels ? TIME_LABELS : 0),
         timeLabels,
         yAxis: () => (panel.isCount ? countAxis(fit) : valueAxis(undefined, fit)),
         yRange: panel.isSteps ? withZero : undefined,

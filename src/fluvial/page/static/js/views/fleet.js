@@ -104,6 +104,8 @@ class FleetView {
     const { table, devices, newest } = fleet;
     const silence = this.silenceChoice();
     this.isSilent = ({ seen }) => newest - seen > parseSpan(silence.text);
+    // Then every series is silent, and those for which `isSilent` holds have stopped earlier than the others.
+    this.isStale = devices.length > 0 && Date.now() - newest > parseSpan(silence.text);
     this.fields = [...table.key, ...table.parts];
     this.columns = table.columns.filter(({ role }) => role !== "ranking");
     const find = (params.get("find") ?? "").toLowerCase();
@@ -127,29 +129,29 @@ class FleetView {
   showHead(silence, matches) {
     const { table } = this.fleet;
     const silent = matches.filter(this.isSilent).length;
+    const summary = this.isStale ? `all silent${silent ? `, ${integer(silent)} stopped earlier` : ""}` : `${integer(silent)} silent`;
     entitle(`Fleet: ${table.name}`);
-    refresh(this.head, h("div", { class: "titleline" }, h("h1", {}, title, h("small", {}, plural(matches.length, "series", "series"))), h("span", { class: `tag ${silent ? "bad" : ""}`, role: "status" }, `${integer(silent)} silent`)));
+    refresh(this.head, h("div", { class: "titleline" }, h("h1", {}, title, h("small", {}, plural(matches.length, "series", "series"))), h("span", { class: `tag ${silent || this.isStale ? "bad" : ""}`, role: "status" }, summary)));
     const names = [...new Set([...this.choices.map(({ name }) => name), table.name])];
-    const controlState = JSON.stringify([table.name, silence.text, this.params.has("only")]);
+    const controlState = JSON.stringify([table.name, silence.text, this.params.has("only"), this.isStale]);
     if (controlState === this.controlState) return;
     this.controlState = controlState;
     renew(
       this.controls,
       select("Table", "table", table.name, names.map((name) => [name, name]), (name) => go(link("fleet", { table: name }))),
       select("Silent after", "silent", silence.text, silence.options.map((text) => [text, spanLabel(text)])),
-      h("label", { class: "choice" }, h("input", { type: "checkbox", name: "only", checked: this.params.has("only"), onchange: (event) => go(changed({ only: event.target.checked ? "silent" : null, page: null })) }), "Only silent"),
+      h("label", { class: "choice" }, h("input", { type: "checkbox", name: "only", checked: this.params.has("only"), onchange: (event) => go(changed({ only: event.target.checked ? "silent" : null, page: null })) }), this.isStale ? "Only stopped earlier" : "Only silent"),
     );
   }
 
   notes() {
     const { table, devices, isComplete, newest } = this.fleet;
     const statement = `SELECT * FROM "${table.name}" ORDER BY window_start LIMIT 100`;
-    const isStale = devices.length > 0 && Date.now() - newest > parseSpan(this.silenceChoice().text);
     return h(
       "div",
       {},
       isComplete ? null : h("p", { class: "verdict warn" }, `Only the first ${integer(devices.length)} series were read. Enter the beginning of a key to read others, or `, h("a", { href: link("sql", { sql: statement }) }, "use SQL"), "."),
-      isStale ? h("p", { class: "verdict warn" }, `Nothing has arrived from any device for ${duration(Date.now() - newest)}.`) : null,
+      this.isStale ? h("p", { class: "verdict warn" }, `Nothing has arrived from any device for ${duration(Date.now() - newest)}.`) : null,
     );
   }
 
@@ -164,13 +166,14 @@ class FleetView {
     const heads = [this.fields.map((name) => head(name, name)), this.columns.map(({ name, type }) => head(name, name, type)), head(SEEN, `${hasHistory(table) ? "Newest window until" : "Latest event"} (${zone()})`), trends ? columnHead(trends.title()) : null];
     const rows = shown.map((device) => {
       const { key, joined, row, seen } = device;
+      const behind = duration(newest - seen);
       const chart = history && link("tables", { table: history.name, key: joinKey(key.slice(0, history.key.length)) });
       return h(
         "tr",
         { class: this.isSilent(device) ? "silent" : null },
         key.map((part, i) => (i ? cell(part) : h("th", { scope: "row", class: "text" }, h("a", { href: chart }, keyLabel([part]))))),
         this.columns.map(({ name, type }) => cell(row[name], type)),
-        h("td", { class: "time" }, instant(seen - (seen % 1000)), this.isSilent(device) ? h("span", { class: "tag bad" }, `silent for ${duration(newest - seen)}`) : null),
+        h("td", { class: "time" }, instant(seen - (seen % 1000)), this.isSilent(device) ? h("span", { class: "tag bad" }, this.isStale ? `stopped ${behind} earlier` : `silent for ${behind}`) : null),
         trends ? h("td", { class: "trend" }, trends.draw(joined)) : null,
       );
     });
@@ -180,13 +183,14 @@ class FleetView {
   pager(page, pages, silence) {
     const step = (to, text) => (to >= 1 && to <= pages ? h("a", { href: changed({ page: to }) }, text) : null);
     const range = `${integer((page - 1) * PAGE + 1)}–${integer(Math.min(page * PAGE, this.listed.length))} of ${integer(this.listed.length)}`;
-    return h("p", { class: "facts" }, pages > 1 ? [h("span", {}, range), step(page - 1, "‹ Previous"), step(page + 1, "Next ›")] : null, h("span", {}, `A series is silent if it is more than ${spanLabel(silence.text)} behind the newest one`));
+    return h("p", { class: "facts" }, pages > 1 ? [h("span", {}, range), step(page - 1, "‹ Previous"), step(page + 1, "Next ›")] : null, h("span", {}, `A series ${this.isStale ? "has stopped earlier" : "is silent"} if it is more than ${spanLabel(silence.text)} behind the newest one`));
   }
 
   nothing() {
     const { table, devices, prefix } = this.fleet;
     if (!devices.length && !prefix) return empty("No devices yet", `The table ${table.name} has no rows. Publish events, and start the services:`, h("code", {}, "fluvial run"));
-    return empty(this.params.has("only") ? "No silent devices" : "No such device", "No series matches.", h("a", { class: "button", href: changed({ find: null, only: null }) }, "Show all"));
+    const noneSilent = this.isStale ? "No device stopped earlier" : "No silent devices";
+    return empty(this.params.has("only") ? noneSilent : "No such device", "No series matches.", h("a", { class: "button", href: changed({ find: null, only: null }) }, "Show all"));
   }
 
   download() {

@@ -1,75 +1,101 @@
-// The declared graph, with the rates, lag and repairs of its nodes.
+// The declared graph: a card for each node, the edges between them, and a panel with the SQL and plan of a view.
 
-import { h, svg } from "../dom.js";
-import { integer, plural, rate, short } from "../format.js";
-import { link } from "../router.js";
-import { sparkline } from "../spark.js";
-import { duration } from "../time.js";
+import { h, refresh, replace, svg } from "../dom.js";
 import { layOut } from "./graph-layout.js";
+import { describeNode, statusTags } from "./graph-node.js";
+import { definitionOf, stepList } from "./view-plan.js";
 
-const [WIDTH, HEIGHT, COLUMN_GAP, ROW_GAP] = [224, 92, 44, 12];
-const KINDS = { external: "external", topic: "topic", lookup: "lookup", join: "join", pipeline: "table", rule: "alert rule" };
-const LATE_SECONDS = 60;
+const RATES_PER_TOPIC = 100;
+const TIP_LENGTH = 7;
 
-const hasTable = ({ kind }) => kind === "pipeline" || kind === "view";
+export class Graph {
+  constructor(nodes) {
+    this.nodes = nodes;
+    this.rates = new Map();
+    this.edges = [];
+    this.cards = new Map(nodes.map((node) => [node.id, this.createCard(node)]));
+    this.drawing = svg("svg", { "aria-hidden": "true" });
+    this.panel = h("dialog", { class: "sheet", closedby: "any", "aria-labelledby": "sheet-title" });
+    this.panelStatus = h("span", { class: "tags" });
+    const graph = h("div", { class: "graph" }, this.drawing, h("ul", {}, [...this.cards.values()]));
+    this.element = h("div", { class: "scroll", tabindex: "0", role: "group", "aria-label": "Declared graph" }, graph, this.panel);
+    // Arranging changes the observed height, which is an error within the observer's own call.
+    this.resizing = new ResizeObserver(() => requestAnimationFrame(() => this.arrange()));
+    this.resizing.observe(this.element);
+  }
 
-/** `view` is the response of /v1/pipeline; `rates` has the recent rates of each topic. */
-export function graphOf(nodes, view, rates) {
-  const places = layOut(nodes);
-  const corner = (id) => ({ x: places.get(id).column * (WIDTH + COLUMN_GAP), y: places.get(id).row * (HEIGHT + ROW_GAP) });
-  const corners = nodes.map(({ id }) => corner(id));
-  const [width, height] = [Math.max(0, ...corners.map(({ x }) => x)) + WIDTH, Math.max(0, ...corners.map(({ y }) => y)) + HEIGHT];
-  const edges = nodes.flatMap((node) => node.inputs.filter((edge) => places.has(edge.node)).map((edge) => edgeOf(corner(edge.node), corner(node.id), edge)));
-  const names = new Map(nodes.map(({ id, kind, name }) => [id, kind === "join" ? `the join ${name}` : name]));
-  const cards = nodes.map((node, i) => {
-    const card = cardOf(node, node.inputs.map((edge) => names.get(edge.node)), view, rates);
-    Object.assign(card.style, { left: `${corners[i].x}px`, top: `${corners[i].y}px`, width: `${WIDTH}px`, height: `${HEIGHT}px` });
-    return card;
+  createCard(node) {
+    const emphasize = () => this.emphasizeEdges(node.id);
+    const restore = () => this.emphasizeEdges(null);
+    const onclick = (event) => event.target.closest("button") && this.openPanel(node);
+    return h("li", { class: `node ${node.kind}`, "data-name": node.name, onclick, onpointerenter: emphasize, onfocusin: emphasize, onpointerleave: restore, onfocusout: restore });
+  }
+
+  /** Show a response of /v1/pipeline. The element must be in the document. */
+  show(status) {
+    this.status = status;
+    for (const topic of status.topics) this.rates.set(topic.name, [...(this.rates.get(topic.name) ?? []), topic.per_second].slice(-RATES_PER_TOPIC));
+    const names = new Map(this.nodes.map(({ id, kind, name }) => [id, kind === "join" ? `the join ${name}` : name]));
+    for (const node of this.nodes) {
+      const inputs = node.inputs.map((input) => names.get(input.node));
+      refresh(this.cards.get(node.id), describeNode(node, { status, rates: this.rates.get(node.topic) ?? [], inputs }));
+    }
+    if (this.panel.open) refresh(this.panelStatus, statusTags(this.panelNode, status));
+    this.arrange();
+  }
+
+  /** At the same width, cards only grow. So the graph stands still while their notes come and go. */
+  arrange() {
+    // On a phone, the nodes are a list.
+    if (!this.drawing.checkVisibility()) return;
+    const availableWidth = this.element.clientWidth;
+    const fits = ([id, card]) => card.offsetHeight <= this.boxes.get(id).height;
+    if (availableWidth === this.availableWidth && [...this.cards].every(fits)) return;
+    const { width, height, boxes, edges } = layOut(this.nodes, availableWidth, (nodes, nodeWidth) => this.measureCards(nodes, nodeWidth));
+    this.availableWidth = availableWidth;
+    this.boxes = boxes;
+    for (const [id, box] of boxes) Object.assign(this.cards.get(id).style, { left: `${box.x}px`, top: `${box.y}px`, minHeight: `${box.height}px` });
+    this.edges = edges.map((edge) => ({ ...edge, element: drawEdge(edge) }));
+    Object.assign(this.drawing.style, { width: `${width}px`, height: `${height}px` });
+    replace(this.drawing, this.edges.map(({ element }) => element));
+  }
+
+  measureCards(nodes, width) {
+    for (const { id } of nodes) {
+      const { style } = this.cards.get(id);
+      if (style.width !== `${width}px`) Object.assign(style, { width: `${width}px`, minHeight: "" });
+    }
+    return new Map(nodes.map(({ id }) => [id, this.cards.get(id).offsetHeight]));
+  }
+
+  emphasizeEdges(id) {
+    for (const { from, to, element } of this.edges) element.classList.toggle("emphasized", from === id || to === id);
+  }
+
+  openPanel(node) {
+    this.panelNode = node;
+    const close = h("button", { type: "button", onclick: () => this.panel.close() }, "Close");
+    replace(this.panelStatus, statusTags(node, this.status));
+    const header = h("header", {}, h("h2", { id: "sheet-title" }, node.name), this.panelStatus, close);
+    replace(this.panel, header, h("h3", {}, "SQL"), definitionOf(node.sql), h("h3", {}, "Plan"), stepList(node.steps));
+    this.panel.showModal();
+  }
+
+  close() {
+    this.resizing.disconnect();
+  }
+}
+
+function drawEdge({ points, input }) {
+  const end = points.at(-1);
+  const curves = [...points.slice(1, -1), { x: end.x - TIP_LENGTH, y: end.y }].map(({ x, y }, i) => {
+    const middle = (points[i].x + x) / 2;
+    return `C${middle} ${points[i].y} ${middle} ${y} ${x} ${y}`;
   });
-  const graph = h("div", { class: "graph" }, svg("svg", { width, height, "aria-hidden": "true" }, edges), h("ul", {}, cards));
-  return h("div", { class: "scroll", tabindex: "0", role: "group", "aria-label": "Declared graph" }, graph);
-}
-
-function edgeOf(start, end, { is_repartitioned: isRepartitioned }) {
-  const [x1, y1, x2, y2] = [start.x + WIDTH, start.y + HEIGHT / 2, end.x - 1, end.y + HEIGHT / 2];
-  const bend = x2 - COLUMN_GAP + 1;
-  // An edge that skips columns runs between the rows of their nodes.
-  const lane = start.y + HEIGHT + ROW_GAP / 2;
-  const [begin, y] = bend > x1 ? [`M${x1} ${y1}C${x1 + 22} ${y1} ${x1 + 14} ${lane} ${x1 + COLUMN_GAP} ${lane}H${bend}`, lane] : [`M${x1} ${y1}`, y1];
-  return [svg("path", { class: isRepartitioned ? "edge repartitioned" : "edge", d: `${begin}C${bend + 24} ${y} ${bend + 10} ${y2} ${x2 - 6} ${y2}` }), svg("path", { class: "tip", d: `M${x2} ${y2}l-7 -3.5v7z` })];
-}
-
-function cardOf(node, inputs, view, rates) {
-  const topic = view.topics.find(({ name }) => name === node.topic);
-  const address = { pipeline: link("tables", { table: node.name }), view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind];
-  const history = rates.get(node.topic) ?? [];
-  const trace = history.length > 2 && history.some(Boolean) ? sparkline([...history.entries()], { from: 0, to: history.length - 1, step: 1, base: 0, width: 46, height: 14 }) : null;
-  const size = hasTable(node) ? view.tables.find(({ name }) => name === node.name)?.mebibytes : null;
-  const figures = topic ? [`${short(topic.records)} records`, topic.per_second ? rate(topic.per_second) : null, size ? `${integer(size)} MiB` : null] : [];
-  const notes = notesOf(node, topic, view);
-  return h(
-    "li",
-    { class: `node ${node.kind}`, "data-name": node.name },
-    h("p", { class: "heading" }, h(address ? "a" : "span", { class: "name", href: address, title: node.name }, node.name), h("small", {}, KINDS[node.kind] ?? node.kind)),
-    h("p", { class: "details", title: node.details }, node.details),
-    h("p", { class: "figures" }, h("span", {}, figures.filter(Boolean).join(" · ")), trace),
-    h("p", { class: "notes", title: notes.map(([, text]) => text).join(", ") || null }, notes.map(([kind, text]) => h("span", { class: `tag ${kind}` }, text))),
-    inputs.length ? h("p", { class: "inputs visually-hidden" }, `reads ${inputs.join(" and ")}`) : null,
+  return svg(
+    "g",
+    { class: input.is_repartitioned ? "edge repartitioned" : "edge" },
+    svg("path", { class: "line", d: `M${points[0].x} ${points[0].y}${curves.join("")}` }),
+    svg("path", { class: "tip", d: `M${end.x} ${end.y}l${-TIP_LENGTH} ${-TIP_LENGTH / 2}v${TIP_LENGTH}z` }),
   );
-}
-
-/** What is not done or not well at a node, as [kind, text], the most important first. */
-function notesOf(node, topic, view) {
-  const lines = view.ledger.filter((line) => node.reads.includes(line.topic) && (node.kind === "join" || (hasTable(node) && line.pipeline === node.name)));
-  const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
-  const groups = view.groups.filter((group) => (group.role === "sink" ? hasTable(node) && group.topic === node.topic : node.reads.includes(group.topic)));
-  const lags = groups.filter((group) => group.lag).map(({ role, lag, lag_seconds: seconds }) => (seconds > LATE_SECONDS ? ["warning", `${role} ${duration(1000 * seconds)} behind`] : ["", `${role} ${short(lag)} behind`]));
-  const deadLetters = view.aside.find((one) => one.topic === node.topic)?.dead_letters;
-  return [
-    total("unrepairable") ? ["bad", `${short(total("unrepairable"))} unrepairable`] : null,
-    total("repair_pending") ? ["warning", total("repair_pending") === 1 ? "1 repair pending" : `${short(total("repair_pending"))} repairs pending`] : null,
-    topic?.under_replicated ? ["warning", "under-replicated"] : null,
-    deadLetters ? ["warning", plural(deadLetters, "dead letter")] : null,
-    ...lags,
-  ].filter(Boolean);
 }

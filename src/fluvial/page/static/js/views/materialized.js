@@ -1,4 +1,4 @@
-// A materialized view: its SELECT, its rows, and a chart of them. They are read again when they change.
+// A materialized view: its SELECT, plan and lag, its rows, and a chart of them. They are read again when they change.
 
 import { getJson } from "../api.js";
 import { cell, columnHead, dataTable, isNumeric } from "../cells.js";
@@ -14,10 +14,12 @@ import { Picker } from "../picker.js";
 import { goTo, rangeBar, rangeOf, shifted } from "../range.js";
 import { changed, go, link, settle } from "../router.js";
 import { empty, failed, waiting } from "../states.js";
-import { tableNamed, tables } from "../tables.js";
+import { declaration, tableNamed, tables } from "../tables.js";
 import { rfc3339, zone } from "../time.js";
+import { statusTags } from "./graph-node.js";
 import { barsOf, timeSeriesOf } from "./sql-chart.js";
 import { tableChoice, tableLink } from "./table-choices.js";
+import { definitionOf, stepList, summarizeStrategy } from "./view-plan.js";
 
 export const title = "Views";
 export const isOffered = (declared) => declared.views.length > 0;
@@ -26,8 +28,10 @@ export const mount = (root) => new MaterializedView(root);
 const MOST_KEYS = 8;
 const ROWS_PER_KEY = 2000;
 const SHOWN_ROWS = 500;
+const CHART_HEIGHT = 220;
 // After this time, a change is in Cassandra, unless the sink lags.
 const SETTLED_MS = 2000;
+const LAG_INTERVAL_MS = 5000;
 
 /** The columns as /v1/sql describes them. Keys name the lines of a chart, and a time without a zone is local, like a date. */
 function columnsOf(table) {
@@ -48,9 +52,13 @@ class MaterializedView {
     this.body = h("div", { class: "viewbody" });
     this.toolbar = h("div", { class: "toolbar" });
     this.liveMark = h("span", { class: "live off", role: "status" });
-    this.stack = new ChartStack({ sync: "views", onZoom: goTo, onShift: shifted });
-    this.rows = h("div", { class: "sections" });
-    replace(root, h("div", { class: "split" }, drawer("Choose view and keys", this.side), h("div", { class: "pane" }, this.head, this.body)));
+    this.stack = new ChartStack({ sync: "views", maxHeight: CHART_HEIGHT, onZoom: goTo, onShift: shifted });
+    this.lag = h("span", { class: "tags" });
+    this.facts = h("p", { class: "facts" });
+    this.rows = dataTable("result", "Rows", [], []);
+    this.bars = h("div");
+    this.chart = h("div", { class: "chart" }, this.stack.element, this.bars);
+    replace(root, h("div", { class: "split" }, drawer("Choose view and keys", this.side), h("div", { class: "pane workbench" }, this.head, this.body)));
   }
 
   async update(params) {
@@ -68,30 +76,45 @@ class MaterializedView {
     this.asking.abort();
     this.table = null;
     replace(this.liveMark);
+    replace(this.lag);
     replace(this.body, failed(problem, () => this.update(this.params)));
   }
 
   async show(signal) {
     const { params } = this;
     const known = await tables();
+    const { graph } = await declaration();
     const table = params.has("table") ? await tableNamed(params.get("table")) : [...known.values()].find(({ isView }) => isView);
     if (signal.aborted) return;
     if (!table) replace(this.body, empty("No views", "No declared view exists that you may read.", h("code", {}, "fluvial init")));
     else if (!table.isView || !params.has("table")) settle(tableLink(table));
     else {
-      if (table !== this.table) this.useTable(table, known);
+      if (table !== this.table) this.useTable(table, known, graph);
+      if (this.node) this.followLag(signal);
       await this.showKeys(signal);
     }
   }
 
-  useTable(table, known) {
+  useTable(table, known, graph) {
     this.table = table;
     this.picker?.close();
     this.picker = table.key.length ? new Picker({ table: table.name, label: keyLabel(table.key), noun: "series", most: MOST_KEYS, onPick: (keys) => go(changed({ key: keys })) }) : null;
     entitle(table.name);
     renew(this.side, tableChoice(known, table), this.picker?.element ?? h("p", { class: "hint" }, "This view has no key."));
-    const definition = table.sql ? h("details", { open: true }, h("summary", {}, "SQL"), h("pre", { class: "definition" }, table.sql.trim())) : null;
-    renew(this.head, h("div", { class: "titleline" }, h("h1", {}, table.name), replace(this.liveMark)), definition, replace(this.toolbar));
+    this.node = graph?.find(({ kind, name }) => kind === "view" && name === table.name);
+    const { sql, steps } = this.node ?? {};
+    const definition = sql ? h("details", { open: true }, h("summary", {}, "SQL"), definitionOf(sql)) : null;
+    const plan = steps ? h("details", {}, h("summary", {}, `Plan: ${summarizeStrategy(steps)}`), stepList(steps)) : null;
+    renew(this.head, h("div", { class: "titleline" }, h("h1", {}, table.name), replace(this.liveMark), replace(this.lag)), definition, plan, replace(this.toolbar));
+  }
+
+  async followLag(signal) {
+    if (!document.hidden) {
+      // The rows are useful without the lag, and the tab "Pipeline" reports the problem.
+      const status = await getJson("/v1/pipeline", {}, signal).catch(() => null);
+      if (!signal.aborted) refresh(this.lag, status ? statusTags(this.node, status) : h("span", { class: "tag" }, "lag unknown"));
+    }
+    if (!signal.aborted) setTimeout(() => this.followLag(signal), LAG_INTERVAL_MS);
   }
 
   async showKeys(signal) {
@@ -112,7 +135,7 @@ class MaterializedView {
       if (lacksKey && problem.status === 403) return this.chooseKey(signal);
       throw problem;
     }
-    replace(this.body, this.stack.element, this.rows, takeAlong(this.request));
+    replace(this.body, this.facts, h("div", { class: "answer" }, this.rows, this.chart), takeAlong(this.request));
     const shown = this.showRows(answers);
     const ranges = table.time ? rangeBar({ range: hasRange ? this.range : { text: "all" }, shown, presets: ["all"] }) : null;
     const allKeys = keys.length && !table.time ? h("a", { href: changed({ key: null }) }, "Show all keys") : null;
@@ -145,6 +168,9 @@ class MaterializedView {
     const drawn = resultOf([...named, ...columns.filter(({ type }) => isNumeric(type))], rows);
     const lines = table.time ? timeSeriesOf(drawn) : null;
     const shown = this.range.from === undefined ? lines : this.range;
+    const bars = !table.time && table.key.length ? barsOf(drawn) : null;
+    refresh(this.bars, bars);
+    this.chart.hidden = !lines && !bars;
     this.stack.element.hidden = !lines;
     if (lines) this.stack.show({ ...lines, from: shown.from, to: shown.to, colours: seriesColours(lines.series.map(({ joined }) => joined)) });
     const isPartial = answers.some(({ next }) => next);
@@ -155,7 +181,8 @@ class MaterializedView {
     ];
     const body = rows.slice(0, SHOWN_ROWS).map((row) => h("tr", {}, columns.map(({ name, type }) => cell(type === "text" ? row[name]?.toString() : row[name], type))));
     const list = dataTable("result", "Rows", columns.map(({ name, type }) => columnHead(name, type)), body);
-    refresh(this.rows, !table.time && table.key.length ? barsOf(drawn) : null, h("section", {}, h("p", { class: "facts" }, facts.filter(Boolean).join("; ")), list));
+    refresh(this.rows, ...list.children);
+    refresh(this.facts, facts.filter(Boolean).join("; "));
     return shown;
   }
 

@@ -6,22 +6,22 @@ import { integer, plural, short } from "../format.js";
 import { failed, loading } from "../states.js";
 import { declaration } from "../tables.js";
 import { clockTime, duration, instant, millis, zone } from "../time.js";
-import { graphOf } from "./graph.js";
+import { LATE_SECONDS, totalLag } from "./graph-node.js";
+import { Graph } from "./graph.js";
 import { ledgerTable } from "./ledger-table.js";
 
 export const title = "Pipeline";
 export const isOffered = ({ graph }) => graph !== null;
 const EVERY_MS = 3000;
-const KEPT = 100;
-const LATE_SECONDS = 60;
 
 export function mount(root) {
   const head = h("header", { class: "viewhead" });
   const body = h("div", { class: "viewbody" });
-  replace(root, h("div", { class: "page" }, head, body));
+  replace(root, h("div", { class: "page wide" }, head, body));
   const asking = new AbortController();
-  // Rates of the last minutes, by topic.
-  const rates = new Map();
+  const summary = h("div");
+  const accounts = h("section");
+  let graph = null;
   let timer = null;
   let last = null;
   let failure = null;
@@ -30,13 +30,12 @@ export function mount(root) {
     clearTimeout(timer);
     try {
       if (!body.hasChildNodes()) replace(body, loading("Loading the pipeline"));
-      const [view, { graph }] = await Promise.all([getJson("/v1/pipeline", {}, asking.signal), declaration()]);
+      const [view, declared] = await Promise.all([getJson("/v1/pipeline", {}, asking.signal), declaration()]);
       if (asking.signal.aborted) return;
-      if (!last) replace(body);
+      if (!last) createSections(declared.graph ?? []);
       last = view;
       failure = null;
-      remember(view);
-      show(view, graph ?? []);
+      show(view);
     } catch (problem) {
       if (asking.signal.aborted) return;
       fail(problem);
@@ -58,24 +57,31 @@ export function mount(root) {
     failure = problem.message;
   }
 
-  function remember(view) {
-    for (const topic of view.topics) rates.set(topic.name, [...(rates.get(topic.name) ?? []), topic.per_second].slice(-KEPT));
-  }
-
   function mark(good, text) {
     refresh(head, h("div", { class: "titleline" }, h("h1", {}, "Pipeline"), h("span", { class: good ? "live on" : "live off", role: "status" }, text)));
   }
 
-  function show(view, graph) {
+  function createSections(nodes) {
+    graph?.close();
+    graph = new Graph(nodes);
+    const legend = h("p", { class: "facts" }, "Dashed edges are repartitions. Repairs are counted in late events, as of the latest checkpoints.");
+    replace(body, summary, h("section", {}, h("h2", {}, "Graph"), legend, graph.element), accounts);
+  }
+
+  function show(view) {
     const seconds = view.seconds_since_last;
     mark(true, `${clockTime(millis(view.at))} ${zone()}${seconds ? `, rates of the last ${duration(seconds * 1000)}` : ""}`);
-    refresh(body, verdict(view), servers(view), h("section", {}, h("h2", {}, "Graph"), h("p", { class: "facts" }, "Dashed edges are repartitions. Repairs are counted in late events, as of the latest checkpoints."), graphOf(graph, view, rates)), h("section", {}, h("h2", {}, "Ledger"), h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered"), ledgerTable(view)), watermarks(view));
+    refresh(summary, verdict(view), servers(view));
+    const legend = h("p", { class: "facts" }, "What happened to each record, as of the latest checkpoints: records = ticks + aggregated + duplicates + late + dead-lettered");
+    refresh(accounts, h("section", {}, h("h2", {}, "Ledger"), legend, ledgerTable(view)), watermarks(view));
+    graph.show(view);
   }
 
   return {
     update: look,
     unmount() {
       asking.abort();
+      graph?.close();
       clearTimeout(timer);
       document.removeEventListener("visibilitychange", look);
     },
@@ -104,15 +110,15 @@ function behind(groups) {
 }
 
 function servers(view) {
-  const services = [...Map.groupBy(view.groups, ({ role }) => role)].map(([role, groups]) => ({ name: role, ok: groups[0].members > 0, told: `${plural(groups[0].members, "member")}, ${lagOf(groups)}` }));
+  const services = [...Map.groupBy(view.groups, ({ role }) => role)].map(([role, groups]) => ({ name: role, ok: groups[0].members > 0, told: describeService(groups) }));
   return h("p", { class: "servers" }, [...view.servers, ...services].map((s) => h("span", {}, h("span", { class: `tag ${s.ok ? "ok" : "bad"}` }, s.ok ? "up" : "down"), h("strong", {}, s.name), h("span", { class: "unit" }, s.told))));
 }
 
-function lagOf(groups) {
-  const records = groups.reduce((sum, { lag }) => sum + lag, 0);
-  const seconds = Math.max(0, ...groups.map((group) => group.lag_seconds ?? 0));
-  // Without seconds, the age of the oldest unprocessed record could not be read in time.
-  return records ? `${short(records)} records${seconds ? ` (${duration(1000 * seconds)})` : ""} behind` : "caught up";
+function describeService(groups) {
+  const { records, seconds } = totalLag(groups);
+  const lag = `${short(records)} records${seconds ? ` (${duration(1000 * seconds)})` : ""}`;
+  if (groups[0].members === 0) return records ? `not running, ${lag} waiting` : "not running";
+  return `${plural(groups[0].members, "member")}, ${records ? `${lag} behind` : "caught up"}`;
 }
 
 function watermarks(view) {

@@ -5,70 +5,74 @@ import { cell, columnHead, dataTable } from "../cells.js";
 import { ChartStack } from "../chart/stack.js";
 import { seriesColours } from "../colours.js";
 import { h, replace, say } from "../dom.js";
-import { drawer } from "../drawer.js";
 import { FORMATS, download } from "../export.js";
 import { integer, plural } from "../format.js";
-import { changed, go, link } from "../router.js";
+import { changed, go } from "../router.js";
+import { addToHistory } from "../sql/history.js";
 import { empty, failed, loading } from "../states.js";
-import { tables } from "../tables.js";
 import { duration, zone } from "../time.js";
 import { chosenZone, followZone } from "../zone-choice.js";
 import { barsOf, timeSeriesOf } from "./sql-chart.js";
+import { SqlSidebar } from "./sql-sidebar.js";
 
 export const title = "SQL";
 export const isOffered = (declared) => declared.tables.length + declared.views.length > 0;
 export const mount = (root) => new SqlView(root);
 
 const SHOWN_ROWS = 1000;
+const CHART_HEIGHT = 280;
 // Longer statements are not kept in the URL: servers and proxies would refuse to load it.
 const LONGEST_SHARED = 4000;
 
-// Quoted, because names such as "distinct" and "first" are keywords.
-const quote = (name) => `"${name.replaceAll('"', '""')}"`;
-
-/** A statement that shows some rows of a table, and reads few. */
-function exampleOf(table) {
-  const names = [...table.key, ...table.parts, table.time, ...table.columns.slice(0, 4).map(({ name }) => name)];
-  return `SELECT ${names.filter(Boolean).map(quote).join(", ")}\nFROM ${quote(table.name)}\nLIMIT 100`;
-}
-
 class SqlView {
   constructor(root) {
-    const submit = (event) => {
-      event.preventDefault();
-      this.submit();
-    };
-    this.editor = h("textarea", { name: "sql", rows: 6, "aria-label": "Statement", placeholder: "SELECT …", spellcheck: "false", autocapitalize: "off", autocomplete: "off", onkeydown: (event) => event.key === "Enter" && (event.ctrlKey || event.metaKey) && submit(event) });
+    const host = h("div", { class: "editor" });
     this.stop = h("button", { type: "button", hidden: true, onclick: () => this.cancel() }, "Cancel");
-    const form = h("form", { class: "editor", onsubmit: submit }, this.editor, h("div", { class: "toolbar" }, h("button", { type: "submit", class: "primary" }, "Run"), this.stop, h("span", { class: "hint" }, "Ctrl+Enter · DuckDB's dialect, read-only")));
-    this.schema = h("div", { class: "side schema" });
     this.body = h("div", { class: "viewbody" });
-    replace(root, h("div", { class: "split" }, drawer("Tables and columns", this.schema), h("div", { class: "pane" }, h("header", { class: "viewhead" }, h("div", { class: "titleline" }, h("h1", {}, title)), form), this.body)));
-    this.showSchema();
+    // Resolves to null if the editor cannot be loaded, or if the user has left meanwhile.
+    this.loadingEditor = this.loadEditor(host);
+    this.sidebar = new SqlSidebar({
+      onTables: async (tables) => (await this.loadingEditor)?.useTables(tables),
+      onRecall: (sql) => this.recall(sql),
+    });
+    const run = h("button", { type: "button", class: "primary", onclick: () => this.submit() }, "Run");
+    const hint = h("span", { class: "hint shortcuts" }, h("kbd", {}, "Ctrl+Enter"), " runs, ", h("kbd", {}, "Ctrl+Space"), " completes");
+    const heading = h("div", { class: "titleline" }, h("h1", {}, title, h("small", {}, "DuckDB's dialect, read-only")));
+    const head = h("header", { class: "viewhead" }, heading, host, h("div", { class: "toolbar" }, run, this.stop, hint));
+    replace(root, h("div", { class: "split" }, this.sidebar.element, h("div", { class: "pane workbench" }, head, this.body)));
   }
 
-  async showSchema() {
+  async loadEditor(host) {
     try {
-      const listed = [...(await tables()).values()].filter(({ isDeclared }) => isDeclared);
-      const entry = (table) =>
-        h("details", {}, h("summary", {}, table.name), h("ul", {}, [...table.types].map(([name, type]) => h("li", {}, h("span", { class: "name" }, name), h("span", { class: "unit" }, table.sql_types?.[name] ?? type)))), h("a", { href: link("sql", { sql: exampleOf(table) }) }, "Show some rows"));
-      replace(this.schema, listed.map(entry), h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all, with lookups and archives"));
+      const { Editor } = await import("../sql/editor.js");
+      this.editor = host.isConnected ? new Editor(host, () => this.submit()) : null;
+      return this.editor;
     } catch (problem) {
-      replace(this.schema, failed(problem, () => this.showSchema()));
+      // Browsers remember a failed import until the page is loaded again.
+      replace(this.body, failed(problem, () => location.reload()));
+      return null;
     }
   }
 
-  update(params) {
-    this.editor.value = params.get("sql") ?? "";
-    if (this.editor.value.trim()) this.run(this.editor.value);
+  async update(params) {
+    const editor = await this.loadingEditor;
+    if (!editor) return;
+    editor.text = params.get("sql") ?? "";
+    if (editor.text.trim()) this.run(editor.text);
     else {
       this.cancel();
       replace(this.body, empty("Ask a question", "A statement can read all keys of a table, and combine tables. Choose a table for its columns and an example."));
     }
   }
 
+  recall(sql) {
+    if (!this.editor) return;
+    this.editor.text = sql;
+    this.editor.focus();
+  }
+
   submit() {
-    const sql = this.editor.value;
+    const sql = this.editor?.text ?? "";
     if (!sql.trim()) return;
     const isNew = sql !== new URLSearchParams(location.search).get("sql");
     if (isNew && encodeURIComponent(sql).length <= LONGEST_SHARED) go(changed({ sql }));
@@ -85,6 +89,9 @@ class SqlView {
 
   async run(sql, maxRead) {
     this.cancel();
+    this.editor.clearError();
+    addToHistory(sql);
+    this.sidebar.showHistory();
     this.asking = new AbortController();
     const { signal } = this.asking;
     const request = { sql, zone: chosenZone(), max_read: maxRead };
@@ -96,6 +103,7 @@ class SqlView {
       if (!signal.aborted) this.show(result, request, performance.now() - began);
     } catch (problem) {
       if (signal.aborted) return;
+      if (Number.isInteger(problem.position) && this.editor.text === sql) this.editor.markError(problem.position, problem.message);
       const state = failed(problem, problem.status === 400 ? null : () => this.run(sql, maxRead));
       if (problem.estimate) state.querySelector(".next").append(h("button", { type: "button", onclick: () => this.run(sql, problem.estimate) }, `Read up to ${integer(problem.estimate)} rows`));
       replace(this.body, state);
@@ -118,8 +126,8 @@ class SqlView {
     ];
     const table = dataTable("result", "Result", columns.map(({ name, type }) => columnHead(name, type)), rows.slice(0, SHOWN_ROWS).map((row) => h("tr", {}, row.map((value, i) => cell(value, columns[i].type)))));
     const footer = h("footer", { class: "taken" }, h("span", { class: "label" }, facts.filter(Boolean).join("; ")), h("span", { class: "group" }, h("span", { class: "label" }, "Download"), files), problem);
-    if (lines) this.stack = new ChartStack({ sync: "sql", onZoom: (from, to) => this.drawLines(lines, { from, to }), onShift: (range, change) => this.shift(lines, range, change) });
-    replace(this.body, footer, lines ? this.stack.element : barsOf(result), table);
+    if (lines) this.stack = new ChartStack({ sync: "sql", maxHeight: CHART_HEIGHT, onZoom: (from, to) => this.drawLines(lines, { from, to }), onShift: (range, change) => this.shift(lines, range, change) });
+    replace(this.body, footer, h("div", { class: "answer" }, table, h("div", { class: "chart" }, lines ? this.stack.element : barsOf(result))));
     if (lines) this.drawLines(lines, lines);
     say(facts[0]);
   }
@@ -135,5 +143,6 @@ class SqlView {
 
   unmount() {
     this.cancel();
+    this.editor?.close();
   }
 }

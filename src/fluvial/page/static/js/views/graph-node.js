@@ -1,0 +1,68 @@
+// What the page says about a node of the graph. `status` is the response of /v1/pipeline.
+
+import { h } from "../dom.js";
+import { integer, plural, rate, short } from "../format.js";
+import { link } from "../router.js";
+import { sparkline } from "../spark.js";
+import { duration } from "../time.js";
+import { summarizeStrategy } from "./view-plan.js";
+
+const KINDS = { pipeline: "table", rule: "alert rule" };
+export const LATE_SECONDS = 60;
+
+const hasTable = ({ kind }) => kind === "pipeline" || kind === "view";
+const tag = (kind, text) => h("span", { class: `tag ${kind}` }, text);
+
+// A long name wraps between its words.
+const breakable = (name) => name.split(/(?<=[._])/).map((word) => [word, h("wbr")]);
+
+/** The content of a node's card. `rates` are the recent ones of its topic, and `inputs` the names of what it reads. */
+export function describeNode(node, { status, rates, inputs }) {
+  const topic = status.topics.find(({ name }) => name === node.topic);
+  const address = { pipeline: link("tables", { table: node.name }), view: link("views", { table: node.name }), rule: link("alerts", { rule: node.name }) }[node.kind];
+  const trace = rates.length > 2 && rates.some(Boolean) ? sparkline([...rates.entries()], { from: 0, to: rates.length - 1, step: 1, base: 0, width: 46, height: 14 }) : null;
+  const size = hasTable(node) ? status.tables.find(({ name }) => name === node.name)?.mebibytes : null;
+  const figures = topic ? [`${short(topic.records)} ${topic.records === 1 ? "record" : "records"}`, topic.per_second ? rate(topic.per_second) : null, size ? `${integer(size)} MiB` : null] : [];
+  const isView = node.kind === "view";
+  return [
+    h("p", { class: "heading" }, h(address ? "a" : "span", { class: "name", href: address }, breakable(node.name)), h("small", {}, KINDS[node.kind] ?? node.kind)),
+    h("p", { class: "details" }, node.details),
+    isView ? h("p", { class: "details", title: "Strategy" }, summarizeStrategy(node.steps)) : null,
+    h("p", { class: "figures" }, h("span", {}, figures.filter(Boolean).join(" · ")), trace),
+    h("p", { class: "notes" }, h("span", { class: "tags" }, statusTags(node, status)), isView ? h("button", { type: "button", "aria-haspopup": "dialog", "aria-label": `SQL and plan of ${node.name}` }, "SQL and plan") : null),
+    inputs.length ? h("p", { class: "inputs visually-hidden" }, `reads ${inputs.join(" and ")}`) : null,
+  ];
+}
+
+/** The problems of a node, the most important first, and its lag. */
+export function statusTags(node, status) {
+  const lines = status.ledger.filter((line) => node.reads.includes(line.topic) && (node.kind === "join" || (hasTable(node) && line.pipeline === node.name)));
+  const total = (name) => lines.reduce((sum, line) => sum + (line[name] ?? 0), 0);
+  const pending = total("repair_pending");
+  const deadLetters = status.aside.find(({ topic }) => topic === node.topic)?.dead_letters;
+  return [
+    total("unrepairable") ? tag("bad", `${short(total("unrepairable"))} unrepairable`) : null,
+    pending ? tag("warning", `${short(pending)} ${pending === 1 ? "repair" : "repairs"} pending`) : null,
+    status.topics.find(({ name }) => name === node.topic)?.under_replicated ? tag("warning", "under-replicated") : null,
+    deadLetters ? tag("warning", plural(deadLetters, "dead letter")) : null,
+    lagTags(node, status),
+  ];
+}
+
+function lagTags(node, status) {
+  const groups = status.groups.filter((group) => (group.role === "sink" ? hasTable(node) && group.topic === node.topic : node.reads.includes(group.topic)));
+  if (!groups.length) return node.kind === "view" ? tag("", "lag unknown") : null;
+  const tags = [...Map.groupBy(groups, ({ role }) => role)].flatMap(([role, ofRole]) => {
+    const { records, seconds } = totalLag(ofRole);
+    if (ofRole[0].members === 0) return tag("warning", records ? `no ${role}, ${short(records)} waiting` : `no ${role}`);
+    if (!records) return [];
+    return seconds > LATE_SECONDS ? tag("warning", `${role} ${duration(1000 * seconds)} behind`) : tag("", `${role} ${short(records)} behind`);
+  });
+  return tags.length ? tags : tag("ok", "no lag");
+}
+
+/** The lag of a service in several topics. `seconds` is 0 if the age of the oldest unprocessed record could not be read in time. */
+export const totalLag = (groups) => ({
+  records: groups.reduce((sum, { lag }) => sum + lag, 0),
+  seconds: Math.max(0, ...groups.map((group) => group.lag_seconds ?? 0)),
+});

@@ -1,0 +1,63 @@
+// Beside the editor: the tables with their columns, and earlier statements.
+
+import { h, replace } from "../dom.js";
+import { drawer } from "../drawer.js";
+import { link } from "../router.js";
+import { clearHistory, readHistory } from "../sql/history.js";
+import { quoteName } from "../sql/words.js";
+import { failed } from "../states.js";
+import { tables } from "../tables.js";
+
+/** A table's name, its columns, and a statement that shows some rows and reads few. */
+function describeTable(table) {
+  const names = [...table.key, ...table.parts, table.time, ...table.columns.slice(0, 4).map(({ name }) => name)];
+  return {
+    name: table.name,
+    columns: [...table.types].map(([name, type]) => ({ name, type: (table.sql_types?.[name] ?? type).toLowerCase().replace(" with time zone", "tz") })),
+    example: `SELECT ${names.filter(Boolean).map(quoteName).join(", ")}\nFROM ${quoteName(table.name)}\nLIMIT 100`,
+  };
+}
+
+function tableEntry({ name, columns, example }) {
+  const items = columns.map((column) => h("li", {}, h("span", { class: "name" }, column.name), h("span", { class: "unit" }, column.type)));
+  return h("details", {}, h("summary", {}, name), h("ul", {}, items), h("a", { href: link("sql", { sql: example }) }, "Show some rows"));
+}
+
+export class SqlSidebar {
+  /** `onTables(tables)` is called when they are loaded, and `onRecall(sql)` when an earlier statement is chosen. */
+  constructor({ onTables, onRecall }) {
+    this.onTables = onTables;
+    this.onRecall = onRecall;
+    this.schema = h("div", { class: "schema" });
+    this.history = h("div", { class: "history" });
+    this.element = drawer("Tables and history", h("div", { class: "side" }, h("h2", {}, "Tables"), this.schema, this.history));
+    this.showTables();
+    this.showHistory();
+  }
+
+  async showTables() {
+    try {
+      const declared = [...(await tables()).values()].filter(({ isDeclared }) => isDeclared).map(describeTable);
+      declared.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+      replace(this.schema, declared.map(tableEntry), h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all, with lookups and archives"));
+      this.onTables(declared);
+    } catch (problem) {
+      replace(this.schema, failed(problem, () => this.showTables()));
+    }
+  }
+
+  showHistory() {
+    const clear = () => {
+      clearHistory();
+      this.showHistory();
+    };
+    const recall = (sql) => {
+      this.element.dispatchEvent(new Event("picked"));
+      this.onRecall(sql);
+    };
+    const items = readHistory().map((sql) => h("li", {}, h("button", { type: "button", title: sql, onclick: () => recall(sql) }, h("code", {}, sql))));
+    const clearButton = h("button", { type: "button", class: "quiet", "aria-label": "Clear the history", onclick: clear }, "Clear");
+    this.history.hidden = !items.length;
+    replace(this.history, h("header", {}, h("h2", {}, "History"), clearButton), h("ol", {}, items));
+  }
+}

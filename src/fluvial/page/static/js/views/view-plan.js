@@ -1,0 +1,30 @@
+// The SELECT of a view, and the steps that keep it up to date.
+
+import { h, replace } from "../dom.js";
+
+// The strategy of the steps that store nothing. Every view has some.
+const STATELESS = "per batch";
+
+export function summarizeStrategy(steps) {
+  const strategies = new Set(steps.map(({ strategy }) => strategy));
+  strategies.delete(STATELESS);
+  return [...strategies].join(", ") || STATELESS;
+}
+
+export function definitionOf(sql) {
+  const text = sql.trim();
+  const element = h("pre", { class: "definition", tabindex: "0", role: "group", "aria-label": "SQL of the view" }, text);
+  // If the library cannot be loaded, the text stays without colours.
+  import("../sql/language.js").then(({ highlight }) => replace(element, highlight(text)), () => null);
+  return element;
+}
+
+export function stepList(steps) {
+  const items = steps.map(({ description, inputs, strategy, costs }, i) => {
+    // Steps are numbered from 1, so `i` is the number of the previous one.
+    const origin = inputs.some((number) => number !== i) ? `, from ${inputs.join(" and ")}` : "";
+    const heading = h("p", {}, h("span", {}, description, origin), h("span", { class: strategy === STATELESS ? "tag" : "tag strategy" }, strategy));
+    return h("li", {}, heading, costs.map((cost) => h("p", { class: "hint" }, cost)));
+  });
+  return h("ol", { class: "plan" }, items);
+}
