@@ -13,7 +13,7 @@ const { packages } = JSON.parse(readFileSync("package-lock.json", "utf8"));
 // What the page imports from each package. The bundler drops the rest.
 const BUNDLES = {
   codemirror: {
-    "@codemirror/autocomplete": ["acceptCompletion", "autocompletion", "closeBrackets", "closeBracketsKeymap", "ifNotIn"],
+    "@codemirror/autocomplete": ["acceptCompletion", "autocompletion", "closeBrackets", "closeBracketsKeymap", "ifNotIn", "insertBracket"],
     "@codemirror/commands": ["defaultKeymap", "history", "historyKeymap"],
     "@codemirror/lang-sql": ["SQLDialect", "keywordCompletionSource", "schemaCompletionSource"],
     "@codemirror/language": ["bracketMatching", "syntaxHighlighting"],

@@ -109,6 +109,7 @@ def test_an_error_is_underlined_until_the_statement_changes(opened: OpenedPage) 
         expect(page.locator(".cm-lintRange-error")).to_have_text(word)
     page.keyboard.press("Control+a")
     page.keyboard.type("x")
+    expect(page.get_by_label("Statement")).to_have_text("x")
     expect(page.locator(".cm-lintRange-error")).to_have_count(0)
 
 

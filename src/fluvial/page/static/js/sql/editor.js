@@ -27,6 +27,14 @@ const THEME = EditorView.theme({
   ...Object.fromEntries(Object.entries(COLOURS).map(([kind, color]) => [`.${kind}`, { color }])),
 });
 
+/** Left to itself, Chromium keeps the colour of replaced text with an inline style, and reports a violation of the policy. */
+function typeOverSelection({ inputType, data }, view) {
+  const { state } = view;
+  if (inputType !== "insertText" || !data || state.selection.main.empty) return false;
+  view.dispatch(codemirror.insertBracket(state, data) ?? state.update(state.replaceSelection(data), { userEvent: "input.type", scrollIntoView: true }));
+  return true;
+}
+
 export class Editor {
   constructor(host, onRun) {
     const run = () => {
@@ -51,6 +59,7 @@ export class Editor {
         codemirror.closeBrackets(),
         codemirror.placeholder("SELECT …"),
         codemirror.keymap.of([...keys, ...codemirror.closeBracketsKeymap, ...codemirror.defaultKeymap, ...codemirror.historyKeymap]),
+        EditorView.domEventHandlers({ beforeinput: typeOverSelection }),
         EditorView.lineWrapping,
         EditorView.contentAttributes.of({ "aria-label": "Statement" }),
         EditorView.updateListener.of(({ docChanged }) => docChanged && this.clearError()),

@@ -7,12 +7,14 @@ import { definitionOf, stepList } from "./view-plan.js";
 
 const RATES_PER_TOPIC = 100;
 const TIP_LENGTH = 7;
+const SHRINK_AFTER_MS = 30_000;
 
 export class Graph {
   constructor(nodes) {
     this.nodes = nodes;
     this.rates = new Map();
     this.edges = [];
+    this.arrangedAt = 0;
     this.cards = new Map(nodes.map((node) => [node.id, this.createCard(node)]));
     this.drawing = svg("svg", { "aria-hidden": "true" });
     this.panel = h("dialog", { class: "sheet", closedby: "any", "aria-labelledby": "sheet-title" });
@@ -44,13 +46,16 @@ export class Graph {
     this.arrange();
   }
 
-  /** At the same width, cards only grow. So the graph stands still while their notes come and go. */
+  /** Cards grow at once but shrink late, so that the graph does not jump whenever a note comes or goes. */
   arrange() {
     // On a phone, the nodes are a list.
     if (!this.drawing.checkVisibility()) return;
     const availableWidth = this.element.clientWidth;
     const fits = ([id, card]) => card.offsetHeight <= this.boxes.get(id).height;
-    if (availableWidth === this.availableWidth && [...this.cards].every(fits)) return;
+    const mayShrink = performance.now() - this.arrangedAt > SHRINK_AFTER_MS;
+    if (mayShrink) for (const card of this.cards.values()) card.style.minHeight = "";
+    else if (availableWidth === this.availableWidth && [...this.cards].every(fits)) return;
+    this.arrangedAt = performance.now();
     const { width, height, boxes, edges } = layOut(this.nodes, availableWidth, (nodes, nodeWidth) => this.measureCards(nodes, nodeWidth));
     this.availableWidth = availableWidth;
     this.boxes = boxes;
