@@ -79,14 +79,14 @@ def _locate_cells(body, first_cells, starts, lengths):
             length = np.int32(body[at] << 24 | body[at + 1] << 16 | body[at + 2] << 8 | body[at + 3])
             starts[row, column] = at + 4
             lengths[row, column] = length
-            at += 4 + max(length, 0)
+            at += 4 + (length if length > 0 else 0)
 
 
 @kernel
 def _put_rows(out, ends, body, starts, lengths, clustering, regular, has_length, timestamps, ttl):
     at = 0
     for row in range(len(ends)):
-        missing_columns = 0
+        missing_columns = np.int64(0)
         for position in range(len(regular)):
             missing_columns |= np.int64(lengths[row, regular[position]] == UNSET) << position
         row_flags = _ROW_HAS_TIMESTAMP | (0 if missing_columns else _ROW_HAS_ALL_COLUMNS)
@@ -98,7 +98,7 @@ def _put_rows(out, ends, body, starts, lengths, clustering, regular, has_length,
         at += 1
 
         if len(clustering):
-            empty_values = 0
+            empty_values = np.int64(0)
             for position in range(len(clustering)):
                 empty_values |= np.int64(lengths[row, clustering[position]] == 0) << (2 * position)
             at = _put_number(out, at, empty_values)

@@ -128,7 +128,7 @@ def _sort_newest(rows: pa.Table, partition_of_row: I64, schema: TableSchema) -> 
     for name in primary_key:
         values = rows[name].chunk(0).take(order)
         is_replaced &= mask_of(pc.equal(values[:-1], values[1:]))
-    return order[np.append(~is_replaced, True)]
+    return order.compress(np.append(~is_replaced, True))
 
 
 def _encode_header(schema: TableSchema, base: TimeBase) -> bytes:
