@@ -147,6 +147,7 @@ class Sink:
             session, max_in_flight=settings.max_in_flight, timeout_seconds=cassandra.request_timeout_seconds,
             clock=clients.clock, rng=clients.rng,
         )  # fmt: skip
+        self.writer.on_slow_progress = self._report_progress
         self._catalogue = open_catalogue(
             session,
             cassandra.keyspace,
@@ -280,6 +281,10 @@ class Sink:
             await self.app.fail_stop(e)
             if not isinstance(e, FluvialError):
                 raise
+
+    def _report_progress(self, table: str) -> None:
+        """Tell the watchdog: a single slice can take minutes while it yields to more urgent rows."""
+        self.app.advancing_topics.update(topic for topic, plan in self._plans.items() if plan.name == table)
 
     async def _write_slices(self, records: RecordColumns, slices: Sequence[I64]) -> AsyncIterator[list[RowError]]:
         """Write the records. After each slice, yield the errors of those that are invalid or that Cassandra rejects."""

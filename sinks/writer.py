@@ -41,6 +41,7 @@ COLLECT_SECONDS = 0.0001
 YIELDING_SHARE = 16
 # It also yields for so long after they have waited. Otherwise it would fill all requests while their successors are decoded.
 YIELDING_SECONDS = 1.0
+SLOW_WRITE_SECONDS = 5.0
 
 
 class Urgency(IntEnum):
@@ -174,6 +175,8 @@ class CassandraWriter:
         self._woken = False
         self._reminded = 0.0
         self._counts = WriterCounts()
+        #: Called with the name of a table when a write that has taken `SLOW_WRITE_SECONDS` advances.
+        self.on_slow_progress: Callable[[str], None] = lambda table: None
         self.write_seconds = ArrayHistogram(metrics.SINK_WRITE_SECONDS)
         self.batch_rows = ArrayHistogram(metrics.SINK_BATCH_ROWS)
 
@@ -327,6 +330,8 @@ class CassandraWriter:
             self._counts.rows += part.rows
             self.write_seconds.observe(now - sent_at)
             self.batch_rows.observe(part.rows)
+            if now - job.begun >= SLOW_WRITE_SECONDS:
+                self.on_slow_progress(job.batches.plan.name)
             job.settle()
             return
         action = action_for(error)

@@ -5,6 +5,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from unittest.mock import MagicMock
 
 import numpy as np
 import pytest
@@ -128,6 +129,17 @@ async def test_backlog_is_streamed_or_else_written_with_cql(kafka, tables, monke
     assert running.sink.counts.read == len(rows) + 2
     assert running.sink.counts.dead_lettered == 1
     assert means(tables) == newest(rows[1:])
+
+
+async def test_watchdog_hears_of_progress_within_a_slow_slice(kafka, tables, monkeypatch) -> None:
+    monkeypatch.setattr("fluvial.sinks.writer.SLOW_WRITE_SECONDS", 0)
+    with fresh_topic(kafka) as topic:
+        async with running_sink(kafka, tables, topic, MINUTES, result_target(SENSOR_MINUTE.table)) as running:
+            reported_topics = set()
+            running.sink.app.advancing_topics = MagicMock(update=reported_topics.update)
+            publish(kafka, topic, encoded(MINUTES, minute_columns([("a", TODAY_MS, 1.0, 0, 1)])))
+            await running.catch_up()
+    assert reported_topics == {topic}
 
 
 async def test_deletion_removes_the_versions_up_to_its_own_in_any_order(
