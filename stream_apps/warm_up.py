@@ -27,6 +27,7 @@ from fluvial.declare.windows import Tumbling
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.layout import CLOSE, ROW, STEP
+from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import arrays_of, blocks_of
 from fluvial.engine.tape import Tape
 from fluvial.errors import SchemaError
@@ -39,6 +40,7 @@ from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.matching import join_events, left_events, right_events
+from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.placement import Partitioning, key_fields
 from fluvial.stream_apps.repair.ranges import compile_search
 from fluvial.stream_apps.stage import PartitionStage
@@ -182,6 +184,9 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: W
         encode_output(first.process(records), plan, writers, partitions)
         if plan.join is not None:
             _join_samples(first, records, writers)
+        for aggregation in aggregations_of(first).values():
+            if isinstance(aggregation.windows, SessionWindows):
+                aggregation.windows.settle(np.empty(0, np.int64))
         encode_output(first.flush(Flush(FlushReason.END_OF_RUN)), plan, writers, partitions)
         snapshot = first.state(first.snapshot_buffer())
         for component in snapshot["components"].values():

@@ -53,7 +53,8 @@ WINDOW = fields(
 # The window is dirty, and its early row is due as soon as the backlog ends (R33).
 DUE = -2
 
-SESSION = fields("key start last next first_event last_event count duplicates generation")
+# `settled`: how many of its `count` events are no longer kept, but only in the states of the aggregates at its `slot`.
+SESSION = fields("key start last next first_event last_event count duplicates generation settled slot")
 SESSION_EVENT = fields("offset time identity_a identity_b session next")
 
 # A place in an arena: an identity, an entry of a sketch, or a reading with its time as the key.

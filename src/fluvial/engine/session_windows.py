@@ -7,9 +7,11 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64
+from fluvial.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.accumulators.ordered import Readings
 from fluvial.engine.layout import (
+    BY_KEY,
     ENTRY,
     EVENTS,
     HEAP,
@@ -41,12 +43,16 @@ from fluvial.engine.sessions import (
     fill_heap,
     fill_identities,
     fold,
+    settle,
 )
 from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, store_table
 from fluvial.engine.tape import Tape
 from fluvial.plan.planned import PlannedPipeline
 
 FEWEST_SESSIONS, FEWEST_EVENTS, FEWEST_IDENTITIES, FEWEST_STEPS = 256, 1024, 1 << 12, 1 << 15
+# Settling only pays when the partition and the session keep so many events: the states of the aggregates need memory too.
+TOLERATED_EVENTS = 1 << 14
+TOLERATED_EVENTS_PER_SESSION = 128
 
 
 class SessionWindows(ClosingWindows):
@@ -59,6 +65,11 @@ class SessionWindows(ClosingWindows):
     ) -> None:
         super().__init__(pipeline, upstream_partitions=upstream_partitions, exported=exported)
         self._out = new_output(OUT_ROWS, FEWEST_STEPS)
+        # Without the time, an event at any time can repeat one of the session's first.
+        self._can_settle = not pipeline.identity or (
+            pipeline.identity_has_time and pipeline.identity != UPSTREAM_IDENTITY
+        )
+        self._slot_count = 1
         self._input_names = list(self.accumulators.word_types())
         self.arrays = SessionArrays(
             **new_clocks(SESSION_STATE, upstream_partitions=upstream_partitions),
@@ -77,15 +88,17 @@ class SessionWindows(ClosingWindows):
 
     def early_rows(self, slots: I64, offset: int) -> Rows:
         """See `ClosingWindows`. Ordered aggregates need all open sessions of a key together."""
-        steps = len(slots) + int(self.arrays.windows["count"][slots].sum())
+        sessions = self.arrays.windows[slots]
+        steps = len(slots) + int(_unsettled_counts(sessions).sum())
         out, arrays = new_output(len(slots), steps), self.arrays._replace(tape_inputs=self._new_tape_inputs(steps))
         arrays.state["rows"] = arrays.state["steps"] = 0
         emit_open(slots, offset, self.config, arrays, out)
-        # Closing a session moves the baseline of ordered aggregates, but these sessions remain open.
-        ordered, extent = self.accumulators.ordered, self._extent(len(arrays.keys))
-        baselines = [arrays_of(accumulator.state(SnapshotBuffer(0), extent)) for accumulator in ordered]
+        # Closing a session moves the baseline of ordered aggregates and empties its slot, but these sessions remain open.
+        changed = list(self.accumulators.by_name.values() if sessions["slot"].any() else self.accumulators.ordered)
+        extent = self._extent(len(arrays.keys))
+        states = [arrays_of(accumulator.state(SnapshotBuffer(0), extent)) for accumulator in changed]
         rows = self._aggregate(out, arrays.tape_inputs)
-        for accumulator, state in zip(ordered, baselines, strict=True):
+        for accumulator, state in zip(changed, states, strict=True):
             accumulator.restore(state)
         rows["final"][:] = 0
         return rows
@@ -112,6 +125,45 @@ class SessionWindows(ClosingWindows):
         sessions = self.arrays.windows[self.arrays.windows["key"] >= 0]
         return sessions["key"], sessions["start"], sessions["last"] + self.config.size
 
+    def settle(self, slots: I64) -> None:
+        """Add the oldest events of some long sessions to their aggregates, and drop them. No row shows when this happens."""
+        self._assign_aggregate_slots(slots)
+        sessions = self.arrays.windows[slots]
+        steps = int(_unsettled_counts(sessions).sum())
+        out = new_output(0, steps)
+        arrays = self.arrays._replace(tape_inputs=self._new_tape_inputs(steps))
+        arrays.state["rows"] = arrays.state["steps"] = 0
+        complete_before = self._complete_before(sessions["key"])
+        settle(slots, complete_before, arrays, out)
+        self._aggregate(out, arrays.tape_inputs)
+        for accumulator in self.accumulators.ordered:
+            accumulator.settle_sessions(sessions["key"], sessions["start"], complete_before)
+
+    def _complete_before(self, keys: I64) -> I64:
+        """Return for each key the least time of an event that is not late (R10)."""
+        is_by_key = self.config.mode == BY_KEY
+        closed_through: I64 = (
+            self.keys["closed_through"][keys] if is_by_key else np.full(len(keys), self.closed_through)
+        )
+        return closed_through - self.config.size + 1
+
+    def _find_long_sessions(self) -> I64:
+        slots = np.flatnonzero(self.arrays.windows["key"] >= 0)
+        sessions = self.arrays.windows[slots]
+        complete_before = self._complete_before(sessions["key"])
+        # The loop may have stopped in the middle of closing them.
+        closing_keys = sessions["key"][sessions["last"] < complete_before]
+        is_long = (sessions["start"] < complete_before) & (_unsettled_counts(sessions) >= TOLERATED_EVENTS_PER_SESSION)
+        long_slots: I64 = slots[is_long & ~np.isin(sessions["key"], closing_keys)]
+        return long_slots
+
+    def _assign_aggregate_slots(self, slots: I64) -> None:
+        sessions = self.arrays.windows
+        lacking = slots[sessions["slot"][slots] == 0]
+        unused = np.setdiff1d(np.arange(1, self._slot_count + len(lacking)), sessions["slot"][sessions["key"] >= 0])
+        sessions["slot"][lacking] = unused[: len(lacking)]
+        self._slot_count = int(sessions["slot"].max()) + 1
+
     def _begin_batch(self, inputs: Sequence[Inputs], count: int) -> None:
         words = self.accumulators.as_words(inputs, count)
         self.arrays = self.arrays._replace(record_inputs=words, former_starts=np.full(count, NO_TIME))
@@ -123,7 +175,9 @@ class SessionWindows(ClosingWindows):
     def _aggregate(self, out: Output, tape_inputs: I64) -> Rows:
         steps, rows = self._written(out)
         words = tape_inputs[:, : len(steps)]
-        tape = Tape(steps, words[TIME], words[KEY_ID], rows, len(rows), slots=1, keys=len(self.arrays.keys))
+        tape = Tape(
+            steps, words[TIME], words[KEY_ID], rows, len(rows), slots=self._slot_count, keys=len(self.arrays.keys)
+        )
         return Rows(rows, self.accumulators.run(tape, self.accumulators.from_words(words[FIRST_INPUT:])))
 
     def _end_batch(self) -> None:
@@ -131,7 +185,7 @@ class SessionWindows(ClosingWindows):
         self.accumulators.forget_unused_texts(self.arrays.event_inputs)
 
     def _extent(self, keys: int) -> Extent:
-        return Extent(slots=0, keys=keys)
+        return Extent(slots=self._slot_count if self._slot_count > 1 else 0, keys=keys)
 
     def _own_state(self, buffer: SnapshotBuffer, counters: Table) -> State:
         arrays, events = self.arrays, slots_used(self.arrays.events["offset"])
@@ -156,6 +210,7 @@ class SessionWindows(ClosingWindows):
         sessions, events = load_table(state, "sessions", _new_sessions), load_table(state, "events", _new_events)
         session_count = len(state["free"]) + int((sessions["key"] >= 0).sum())
         event_count = len(state["free_events"]) + int((events["offset"] >= 0).sum())
+        self._slot_count = int(sessions["slot"].max(initial=0)) + 1
         inputs = self._new_event_inputs(event_count)
         if self._input_names:
             inputs[: len(events)] = as_words(
@@ -178,6 +233,11 @@ class SessionWindows(ClosingWindows):
             free, arrays.state["free"] = _free_places(sessions["key"])
             self.arrays = arrays._replace(windows=sessions, free=free)
         elif need == EVENTS:
+            if self._can_settle and len(arrays.events) >= TOLERATED_EVENTS:
+                self.settle(self._find_long_sessions())
+            # Otherwise the next attempt would come too soon.
+            if 2 * self._counter("free_events") >= len(arrays.events):
+                return
             events = enlarged(arrays.events, 2 * len(arrays.events), _new_events)
             inputs = enlarged(arrays.event_inputs, len(events), self._new_event_inputs)
             free, arrays.state["free_events"] = _free_places(events["offset"])
@@ -210,6 +270,11 @@ class SessionWindows(ClosingWindows):
 
     def _new_tape_inputs(self, steps: int) -> I64:
         return np.empty((FIRST_INPUT + len(self._input_names), steps), np.int64)
+
+
+def _unsettled_counts(sessions: Table) -> I64:
+    counts: I64 = sessions["count"] - sessions["settled"]
+    return counts
 
 
 def _free_places(field: NDArray[np.int64]) -> tuple[NDArray[np.int64], int]:

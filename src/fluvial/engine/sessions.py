@@ -2,6 +2,10 @@
 
 Events are kept until their session is final, then written to the tape, in offset order: a session that merges two others has to
 give the result that it would have given as one session from the beginning.
+
+A long session *settles* its oldest events instead: it writes them to the tape and drops them. Their repetitions would be late,
+and they precede all other open events of their key in the log, so no merge can change their order. They are more than the gap
+before the key's watermark, which only its first open session can be. So of two sessions that merge, at most one has settled any.
 """
 
 from typing import NamedTuple
@@ -12,7 +16,7 @@ from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel
 from fluvial.engine.clock import append
 from fluvial.engine.hashing import mix
-from fluvial.engine.layout import ADD, BY_KEY, EVENTS, HEAP, IDENTITIES, NO_TIME, NOTHING, WINDOWS, Table
+from fluvial.engine.layout import ADD, BY_KEY, EVENTS, FOREVER, HEAP, IDENTITIES, NO_TIME, NOTHING, WINDOWS, Table
 from fluvial.engine.loop import ADVANCE, count_late, main_loop
 from fluvial.engine.regions import sort_by
 from fluvial.engine.tape import write_row, write_step
@@ -104,11 +108,7 @@ def _fold_event(i, closed_through, records, config, arrays, out):
     e.next = -1
     for number in range(len(arrays.record_inputs)):
         arrays.event_inputs[event, number] = arrays.record_inputs[number, i]
-    if s.last_event >= 0:
-        arrays.events[s.last_event].next = event
-    else:
-        s.first_event = event
-    s.last_event = event
+    _append_event(event, s, arrays.events)
     s.count += 1
     if time < s.start:
         s.start = time
@@ -120,6 +120,22 @@ def _fold_event(i, closed_through, records, config, arrays, out):
         state.identities += 1
     state.aggregated += 1
     return ADVANCE if config.mode == BY_KEY else NOTHING
+
+
+@inlined
+def _append_event(event, session, events):
+    if session.last_event >= 0:
+        events[session.last_event].next = event
+    else:
+        session.first_event = event
+    session.last_event = event
+
+
+@inlined
+def _free_event(event, state, arrays):
+    arrays.events[event].offset = -1
+    arrays.free_events[state.free_events] = event
+    state.free_events += 1
 
 
 @inlined
@@ -173,6 +189,8 @@ def _session_of(i, key, time, config, arrays):
     s.first_event = -1
     s.last_event = -1
     s.count = 0
+    s.settled = 0
+    s.slot = 0
     s.duplicates = 0
     if config.mode == BY_KEY and keys[key].windows < 0:
         append(key, state, keys)
@@ -197,6 +215,8 @@ def _merge(one, other, arrays):
     events[a.last_event].next = b.first_event
     a.last_event = b.last_event
     a.count += b.count
+    a.settled += b.settled
+    a.slot = max(a.slot, b.slot)
     a.duplicates += b.duplicates
     if b.start < a.start:
         a.start = b.start
@@ -231,9 +251,7 @@ def _release(session, arrays):
     state, events, s = arrays.state[0], arrays.events, arrays.windows[session]
     event = s.first_event
     while event >= 0:
-        events[event].offset = -1
-        arrays.free_events[state.free_events] = event
-        state.free_events += 1
+        _free_event(event, state, arrays)
         event = events[event].next
     s.key = -1
     s.generation += 1
@@ -245,7 +263,7 @@ def _release(session, arrays):
 def _has_room(session, arrays, out):
     """Return whether the output has room for a session's events and its row."""
     state = arrays.state[0]
-    state.steps_needed = arrays.windows[session].count + 1
+    state.steps_needed = arrays.windows[session].count - arrays.windows[session].settled + 1
     return state.rows < len(out.rows) and state.steps + state.steps_needed <= len(out.steps)
 
 
@@ -344,13 +362,26 @@ def emit_open(sessions, offset, config, arrays, out):
 
 @internal
 def _emit(session, offset, config, arrays, out):
-    """Write a session's events in offset order, and its final row. The aggregates need only one slot for all sessions."""
+    """Write a session's events in offset order, and its final row. Sessions without settled events share the slot 0."""
+    state = arrays.state[0]
+    s = arrays.windows[session]
+    _write_events(session, np.int64(FOREVER), arrays, out)
+    state.rows += 1
+    write_row(state.rows - 1, s.slot, s, _end_of(s, config), 1, offset, state, out)
+
+
+@internal
+def _write_events(session, before_offset, arrays, out):
+    """Write the events of a session before an offset to the tape, in offset order."""
     state, s, events, inputs = arrays.state[0], arrays.windows[session], arrays.events, arrays.tape_inputs
-    first, end, event = state.steps, state.steps + s.count, s.first_event
+    first = end = state.steps
+    event = s.first_event
     # Until they get times and keys, these two rows are used to sort the events.
-    for step in range(first, end):
-        inputs[TIME, step] = events[event].offset
-        inputs[KEY_ID, step] = event
+    while event >= 0:
+        if events[event].offset < before_offset:
+            inputs[TIME, end] = events[event].offset
+            inputs[KEY_ID, end] = event
+            end += 1
         event = events[event].next
     sort_by(inputs[TIME, first:end], inputs[KEY_ID, first:end])
     for step in range(first, end):
@@ -359,9 +390,59 @@ def _emit(session, offset, config, arrays, out):
         inputs[KEY_ID, step] = s.key
         for number in range(len(inputs) - FIRST_INPUT):
             inputs[FIRST_INPUT + number, step] = arrays.event_inputs[event, number]
-        write_step(ADD, 0, step, state, out)
-    state.rows += 1
-    write_row(state.rows - 1, 0, s, _end_of(s, config), 1, offset, state, out)
+        write_step(ADD, s.slot, step, state, out)
+
+
+# --- settling
+
+
+@kernel
+def settle(sessions, complete_before, arrays, out):
+    """Settle events of sessions that have slots of their own, and that begin before and end after their ``complete_before``.
+
+    That is the least time of an event that would not be late. It is lowered to the least time of those that are still kept.
+    """
+    for number in range(len(sessions)):
+        session = sessions[number]
+        before_offset = _first_unsettled_offset(session, complete_before[number], arrays)
+        _write_events(session, before_offset, arrays, out)
+        complete_before[number] = min(complete_before[number], _drop_events(session, before_offset, arrays))
+
+
+@inlined
+def _first_unsettled_offset(session, complete_before, arrays):
+    """Return the least offset of the key's events that are too new, or in its other sessions."""
+    offset = np.int64(FOREVER)
+    other = arrays.keys[arrays.windows[session].key].windows
+    while other >= 0:
+        event = arrays.windows[other].first_event
+        while event >= 0:
+            if other != session or arrays.events[event].time >= complete_before:
+                offset = min(offset, arrays.events[event].offset)
+            event = arrays.events[event].next
+        other = arrays.windows[other].next
+    return offset
+
+
+@inlined
+def _drop_events(session, before_offset, arrays):
+    """Free a session's events before an offset. Return the least time of the others, of which there is at least one."""
+    state = arrays.state[0]
+    events = arrays.events
+    s = arrays.windows[session]
+    least_time = np.int64(FOREVER)
+    event = s.first_event
+    s.last_event = -1
+    while event >= 0:
+        if events[event].offset < before_offset:
+            _free_event(event, state, arrays)
+            s.settled += 1
+        else:
+            _append_event(event, s, events)
+            least_time = min(least_time, events[event].time)
+        event = events[event].next
+    events[s.last_event].next = -1
+    return least_time
 
 
 # --- after growth and from checkpoints

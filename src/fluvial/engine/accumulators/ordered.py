@@ -19,7 +19,19 @@ from fluvial.compiling import inlined, internal, non_negative, prefetch
 from fluvial.declare.windows import Window
 from fluvial.engine.accumulators.base import Context, Extent, Inputs, RecordAccumulator
 from fluvial.engine.accumulators.methods import template_name
-from fluvial.engine.layout import ADD, AHEAD_STEPS, CLOSE, READING, SKIP, SMALLEST_CLASS, Table, fields, grown, mapped
+from fluvial.engine.layout import (
+    ADD,
+    AHEAD_STEPS,
+    CLOSE,
+    FOREVER,
+    READING,
+    SKIP,
+    SMALLEST_CLASS,
+    Table,
+    fields,
+    grown,
+    mapped,
+)
 from fluvial.engine.regions import Regions, allocate, copy_region, free_region, has_room, ranges, release
 from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
@@ -148,8 +160,11 @@ def _add_events(steps, first, events, rows, overlap_ms, parameters, key_states, 
     return len(steps)
 
 
-def _settle(keys, starts, ends, partition_time, disorder_ms, parameters, key_states, regions, readings):
-    """Settle old readings of each key's first window, which reaches from its start to its end."""
+def _settle(keys, starts, ends, clocks, disorder_ms, parameters, key_states, regions, readings):
+    """Settle old readings of each key's first window, which reaches from its start to its end.
+
+    They are more than ``disorder_ms`` before both its newest reading and its time in ``clocks``.
+    """
     baselines, _, _, all_progress, settled_states, settled = key_states
     for at in range(len(keys)):
         key, header = keys[at], regions.headers[keys[at]]
@@ -158,7 +173,7 @@ def _settle(keys, starts, ends, partition_time, disorder_ms, parameters, key_sta
         while own[newest].time >= ends[at]:
             newest -= 1
         # The window has an event that is at least as new, and all earlier windows are closed.
-        limit = min(own[newest].time, partition_time) - disorder_ms
+        limit = min(own[newest].time, clocks[at]) - disorder_ms
         if own[len(own) // 2].time >= limit:
             continue
         if not settled[key].exists or settled[key].start != starts[at]:
@@ -225,15 +240,26 @@ class OrderedAccumulator(RecordAccumulator):
             self.regions.grow()
 
     def settle(self, keys: I64, window: Window, partition_time: int, disorder_ms: int) -> None:
-        regions, kind = self.regions.arrays, type(self.aggregate)
+        regions = self.regions.arrays
         keys = np.unique(keys[regions.headers["count"][keys] >= FEWEST_READINGS_TO_SETTLE])
+        starts = window.last_start(regions.arena.view(READING)["time"][regions.headers["first"][keys]])
+        self._settle_windows(keys, starts, window.end_of(starts), np.full(len(keys), partition_time), disorder_ms)
+
+    def settle_sessions(self, keys: I64, starts: I64, complete_before: I64) -> None:
+        """Settle the readings of each key's first session that are before a time. No earlier ones may follow."""
+        has_readings = self.regions.arrays.headers["count"][keys] > 0
+        ends = np.full(has_readings.sum(), FOREVER)
+        self._settle_windows(keys[has_readings], starts[has_readings], ends, complete_before[has_readings], 0)
+
+    def _settle_windows(self, keys: I64, starts: I64, ends: I64, clocks: I64, disorder_ms: int) -> None:
+        regions = self.regions.arrays
+        kind = type(self.aggregate)
         owners = int(keys.max(initial=-1)) + 1
         self._settled_states = grown(self._settled_states, owners, self._new_states)
         self._settled = grown(self._settled, owners, _new_settled)
         readings = regions.arena.view(READING)
-        starts = window.last_start(readings["time"][regions.headers["first"][keys]])
         kernel = self.kernel(_settle, add_event=kind.add, open_window=kind.open)  # type: ignore[attr-defined]
-        limits = keys, starts, window.end_of(starts), partition_time, disorder_ms
+        limits = keys, starts, ends, clocks, disorder_ms
         kernel.run(self.label(self.name), *limits, self.parameters, self._key_states(), regions, readings)
 
     def has_settled(self, keys: I64, times: I64) -> Mask:
