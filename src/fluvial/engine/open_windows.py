@@ -23,6 +23,7 @@ from fluvial.engine.layout import (
     ROW,
     SCRATCH,
     STEP,
+    UNKNOWN,
     Config,
     Output,
     Records,
@@ -88,7 +89,7 @@ class OpenWindows(ABC):
 
     @property
     def closed_through(self) -> int:
-        """Through when all windows are closed, where the partition's time closes them."""
+        """Through when the windows of an unknown key are closed. With the partition's time, so are those of all keys."""
         return self._counter("closed_through")
 
     @property
@@ -156,7 +157,15 @@ class OpenWindows(ABC):
             keys=restored(load_table(own, "keys", new_keys), new_keys),
             record_keys=restored(own["first_keys"], no_places),
         )
+        self.keys[len(own["keys"]) :] = self._unknown_keys(1)
         self._restore_own(own)
+
+    def _unknown_keys(self, count: int) -> Table:
+        """Return the clocks with which keys begin (R120). All unused places of `keys` have these, so the loop needs no test."""
+        keys = new_keys(count)
+        if self.config.mode == BY_KEY:
+            keys["closed_through"] = self.closed_through
+        return keys
 
     def _counter(self, name: str) -> int:
         return int(self.arrays.state[0][name])
@@ -189,7 +198,7 @@ class ClosingWindows(OpenWindows):
         self, records: Records, columns: Mapping[str, Column], *, keys: int, record_keys: int
     ) -> tuple[Rows, Late]:
         self.arrays = self.arrays._replace(
-            keys=grown(self.arrays.keys, keys, new_keys),
+            keys=grown(self.arrays.keys, keys, self._unknown_keys),
             record_keys=grown(self.arrays.record_keys, record_keys, no_places),
         )
         count, done, parts = len(records.time), 0, list[Rows]()
@@ -210,16 +219,33 @@ class ClosingWindows(OpenWindows):
         late = late[: self._counter("late_rows")]
         return concat_rows(parts), Late(*(late[name].copy() for name in ("record", "late_by", "closed_through")))
 
-    def keep_keys(self, ids: I64) -> None:
-        """Renumber the keys with these ascending ids from 0, and drop the others and all record keys.
+    def reset_clocks(self, ids: I64, closed_through: int) -> None:
+        """Make keys without open windows unknown, and close the windows of all unknown keys through a time.
 
-        The others must have no open windows, and the partition's time must close windows: nothing else refers to keys then.
+        `keep_keys` must follow, which links the other keys of their record keys again.
         """
-        keys, window_keys = self.arrays.keys[ids], self.arrays.windows["key"]
-        keys["sibling"] = -1
-        is_open = window_keys >= 0
-        window_keys[is_open] = np.searchsorted(ids, window_keys[is_open])
-        self.arrays = self.arrays._replace(keys=restored(keys, new_keys), record_keys=no_places(FEWEST_KEYS))
+        self.arrays.state["closed_through"] = closed_through
+        self.keys[ids] = self._unknown_keys(1)
+
+    def keep_keys(self, ids: I64, record_key_ids: I64) -> None:
+        """Renumber the keys with these ascending ids from 0, and drop the others, which must have no open windows.
+
+        ``record_key_ids`` has the new id of the record key of each, or −1.
+        """
+        arrays = self.arrays
+        keys = arrays.keys[ids]
+        for key_ids in (
+            arrays.windows["key"],
+            keys["previous"],
+            keys["next"],
+            arrays.state["oldest"],
+            arrays.state["newest"],
+        ):
+            renumber(key_ids, ids)
+        first_keys = _link_siblings(keys, record_key_ids)
+        self.arrays = arrays._replace(
+            keys=restored(keys, self._unknown_keys), record_keys=restored(first_keys, no_places)
+        )
         self._rehash()
 
     def open_rows(self, offset: int) -> Rows:
@@ -297,3 +323,21 @@ def open_slots(windows: Table) -> I64:
     """Return the slots of the open windows, the earliest first: in this order a key's readings are added only once."""
     slots = np.flatnonzero(windows["key"] >= 0)
     return slots[np.argsort(windows["start"][slots], kind="stable")]
+
+
+def renumber(references: I64, remaining_ids: I64) -> None:
+    """Replace ids by their positions among the ascending ``remaining_ids``. Negative ones refer to nothing, and stay."""
+    is_set = references >= 0
+    references[is_set] = np.searchsorted(remaining_ids, references[is_set])
+
+
+def _link_siblings(keys: Table, record_key_ids: I64) -> I64:
+    """Link the keys of each record key like `clock.link_sibling`, and return the first key of each list."""
+    keys["sibling"][keys["sibling"] != UNKNOWN] = -1
+    members = np.flatnonzero(record_key_ids >= 0)
+    members = members[np.argsort(record_key_ids[members], kind="stable")]
+    owners = record_key_ids[members]
+    keys["sibling"][members[1:]] = np.where(owners[1:] == owners[:-1], members[:-1], -1)
+    first_keys = no_places(int(owners.max(initial=-1)) + 1)
+    np.maximum.at(first_keys, owners, members)
+    return first_keys

@@ -28,6 +28,7 @@ from fluvial.engine.layout import (
     NO_TIME,
     ROW,
     TAG_BITS,
+    UNKNOWN,
     Records,
     grown,
     new_keys,
@@ -48,8 +49,6 @@ _ODD = np.int64(0x2545F4914F6CDD1D)
 GRACE_SECONDS = 1.0
 # Rows with previews need a copy of the state. They wait long enough for that to take a small part of the time.
 COPIED_BYTES_PER_SECOND = 20e6
-# Keys are only forgotten when there are this many more than twice the open windows, so that the work per key is constant.
-TOLERATED_KEYS = 1 << 14
 # A key's id is guessed from that of another pipeline's key with fewer fields, as long as these nearly determine the others.
 MOST_KEYS_PER_SHORTER_KEY = 1.5
 # For the windows that are not aligned.
@@ -152,6 +151,8 @@ class Aggregation:
         self._record_keys = Interner()
         self.last_offset = -1
         self.identified_from = 0
+        #: How often `forget_keys` has made the ids of keys invalid.
+        self.renumberings = 0
         kind = _ENGINES.get(type(pipeline.window), AlignedWindows)
         self.windows: OpenWindows = kind(pipeline, upstream_partitions=upstream_partitions, exported=exported)
         self._can_be_partly_late = pipeline.window.is_merging or self.windows.config.cover > 1
@@ -363,38 +364,40 @@ class Aggregation:
         return self._keys.count
 
     @property
-    def can_forget_keys(self) -> bool:
-        """Whether a key without open windows has no state, so that its rows are the same if it returns as a new key (R39)."""
-        p = self.pipeline
-        return p.time == "partition" and p.window.becomes_final and not p.named_aggregates.ordered()
+    def record_key_count(self) -> int:
+        """The number of known record keys."""
+        return self._record_keys.count
 
-    def forget_keys(self) -> bool:
-        """Drop the keys without open windows if they are many, and return whether it did. Needs `can_forget_keys`.
+    def forget_keys(self, is_forgotten: Mask, ids: I64, closed_through: int) -> None:
+        """Forget the clocks of keys without open windows, and close the windows of all unknown keys through a time.
 
-        The other keys get new ids, in the same order.
+        Only the keys with the ascending ``ids`` keep their names, and are renumbered from 0. They include all that are not
+        forgotten.
         """
         assert isinstance(self.windows, ClosingWindows)
-        if max(self._keys.count, self._record_keys.count) < TOLERATED_KEYS + 2 * self.windows.open_windows:
-            return False
-        window_keys = self.windows.arrays.windows["key"]
-        # The newest key stays, so that `key_count` still tells whether there have been any events.
-        ids = np.unique(np.append(window_keys, self._keys.count - 1))
-        ids = ids[ids >= 0]
-        self.windows.keep_keys(ids)
+        record_keys = Interner()
+        owners = no_places(len(ids))
+        if self.pipeline.time == "key":  # otherwise keyed ticks have no effect
+            owners = np.where(is_forgotten[ids], -1, self.record_key_ids()[ids])
+            owners[owners >= 0] = record_keys.ids([self.record_keys(owners[owners >= 0])])
+            self.windows.reset_clocks(np.flatnonzero(is_forgotten), closed_through)
+        self._record_keys = record_keys
+        self.windows.keep_keys(ids, owners)
         self._key_revisions = grown(self._key_revisions, self._keys.count, no_places)[ids]
         for marks in self._key_marks.values():
             marks.keep(ids)
-        columns, self._keys, self._record_keys = self.key_columns(ids), Interner(self._keys.fields), Interner()
+        columns = self.key_columns(ids)
+        self._keys = Interner(self._keys.fields)
         self._keys.ids(columns)
         self._translation = IdTranslation(self._keys, self._keys)
-        return True
+        self.renumberings += 1
 
     def closed_for(self, ids: I64) -> I64:
         """Return the time through which each key's windows are closed, int64[n] (`layout.NO_TIME`: none are)."""
         if self.pipeline.time == "partition":
             return np.full(len(ids), self.windows.closed_through, np.int64)
         known = self.windows.keys["closed_through"]
-        return np.where(ids < len(known), known[np.minimum(ids, len(known) - 1)], NO_TIME)
+        return np.where(ids < len(known), known[np.minimum(ids, len(known) - 1)], self.windows.closed_through)
 
     def columns(self, rows: Rows) -> dict[str, Column]:
         """Return emitted rows as the columns of the result schema."""
@@ -504,6 +507,11 @@ class Aggregation:
         needed = batch.kind == KEYED_TICK
         if self._keys.count > known:
             needed |= key > np.maximum.accumulate(np.concatenate([[known - 1], key]))[:-1]
+        if self.pipeline.time == "key" and self.windows.closed_through > NO_TIME:
+            # A forgotten key may still have its id.
+            siblings = self.windows.keys["sibling"]
+            has_id = (key >= 0) & (key < known)
+            needed |= has_id & ((key >= len(siblings)) | (siblings[np.minimum(key, len(siblings) - 1)] == UNKNOWN))
         rows = np.flatnonzero(needed)
         if len(rows):
             out[rows] = self._record_keys.ids([batch.record_key.take(rows)])

@@ -20,6 +20,7 @@ from fluvial.engine.layout import (
     as_records,
     as_words,
 )
+from fluvial.engine.open_windows import renumber
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
@@ -46,12 +47,14 @@ from fluvial.stream_apps.operators.alerts.kernels import (
 from fluvial.stream_apps.operators.alerts.state import (
     ALERT_ROW,
     AlertRows,
+    affects_later_rows,
     alert_rows,
     cells_per_key,
     evaluate_rows,
     initial_state,
     rule_configuration,
     series_key,
+    take_keys,
 )
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Follower, OperatorContext
 from fluvial.stream_apps.operators.windows.operator import WindowOperator
@@ -122,6 +125,16 @@ class _MatchingKeys:
             self._hashes = np.concatenate([self._hashes, key_hashes(keys.key_columns(new))])
         return self._hashes
 
+    def keep(self, ids: I64, keys: KeyTable) -> I64:
+        """Renumber the keys with these ascending ids from 0. Return the former numbers of those that match."""
+        former_slots = self.slots(keys)[ids]
+        matches = former_slots >= 0
+        self._slots = np.where(matches, np.cumsum(matches) - 1, -1)
+        self.ids = np.flatnonzero(matches)
+        self._hashes = np.empty(0, np.int64)
+        matching_slots: I64 = former_slots[matches]
+        return matching_slots
+
 
 class RowRule:
     """A rule on a column of final rows, with its state per key."""
@@ -175,6 +188,19 @@ class RowRule:
         self._chosen.slots(keys)  # after a restore, the keys are not numbered yet
         return self._chosen.ids[list(slots)]
 
+    def needed_keys(self, earliest_start: int, keys: KeyTable) -> I64:
+        """See `KeyHolder`."""
+        slots = np.flatnonzero(affects_later_rows(self._config, self._known, earliest_start))
+        return self.key_ids([*slots.tolist(), *self.pending.keys], keys)
+
+    def keep_keys(self, ids: I64, keys: KeyTable) -> None:
+        """See `KeyHolder`."""
+        slots = self._chosen.keep(ids, keys)
+        slots = slots[slots < self._used]
+        self._known = take_keys(self._config, self._known, slots)
+        self._used = len(slots)
+        self.pending.keep_slots(slots)
+
     def _evaluate(self, rows: FinalRows, part: slice) -> AlertRows:
         rows = FinalRows(*(column[part] for column in rows))
         alerts = evaluate_rows(self._config, self._known, rows, self._origin.generation)
@@ -196,8 +222,9 @@ class RowRule:
 
     def can_begin(self, keys: KeyTable, clock: PartitionClock) -> bool:
         """Return whether the rule can start at this point of the log: no window that it counts has closed yet."""
-        closed = keys.closed_for(np.arange(keys.key_count))
-        return self._since > NO_TIME and (not len(closed) or int(closed.max()) <= self._since)
+        # The next id stands for the forgotten keys.
+        closed = keys.closed_for(np.arange(keys.key_count + 1))
+        return self._since > NO_TIME and (not keys.key_count or int(closed.max()) <= self._since)
 
     def begin(self, clock: PartitionClock) -> None:
         """Start within the log. Only valid if `can_begin`."""
@@ -276,6 +303,20 @@ class SilenceRule:
         for name in ("resolved_value", "peak"):
             changes[name] = (changes["resolved_at"] - changes["start"]) / 1000
         return _rows(self.rule, self._origin, keys, self._chosen.ids, alert_rows(changes, self._origin.generation))
+
+    def needed_keys(self, earliest_start: int, keys: KeyTable) -> I64:
+        """Return the ids of all keys that it has seen: each will raise an alert, or has one that its next event resolves."""
+        self._chosen.slots(keys)
+        return self._chosen.ids[np.flatnonzero(self._keys["seen"] != NO_TIME)]
+
+    def keep_keys(self, ids: I64, keys: KeyTable) -> None:
+        """See `KeyHolder`."""
+        slots = self._chosen.keep(ids, keys)
+        slots = slots[slots < self._used]
+        self._keys = self._keys[slots]
+        self._used = len(slots)
+        for links in (self._keys["previous"], self._keys["next"], self._listener["oldest"], self._listener["newest"]):
+            renumber(links, slots)
 
     def can_begin(self, keys: KeyTable, clock: PartitionClock) -> bool:
         """Return whether the rule can start at this point of the log: its `since` has not been reached yet."""
@@ -368,7 +409,9 @@ class AlertOperator(Follower):
     @classmethod
     def from_step(cls, step: AlertStep, context: OperatorContext) -> Self:
         assert isinstance(context.head, WindowOperator)
-        return cls(step.rule, context.head.aggregation, context.head.gate, context.upstream_partitions)
+        operator = cls(step.rule, context.head.aggregation, context.head.gate, context.upstream_partitions)
+        context.head.forgetting.holders.append(operator)
+        return operator
 
     def __init__(self, rule: AlertRule, aggregation: Aggregation, gate: OutputGate, upstream_partitions: int) -> None:
         self._gate = gate
@@ -396,6 +439,14 @@ class AlertOperator(Follower):
         if isinstance(self._evaluator, RowRule):
             return self._evaluator.watches(key_ids, self._aggregation)
         return np.zeros(len(key_ids), np.bool_)
+
+    def needed_keys(self, earliest_start: int) -> I64:
+        """See `KeyHolder`."""
+        return self._evaluator.needed_keys(earliest_start, self._aggregation)
+
+    def keep_keys(self, ids: I64) -> None:
+        """See `KeyHolder`."""
+        self._evaluator.keep_keys(ids, self._aggregation)
 
     @property
     def pending_keys(self) -> Mapping[int, PendingKey]:

@@ -5,6 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64, Mask
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, ZScore
 from fluvial.engine.layout import NO_TIME
 from fluvial.stream_apps.operators.alerts.kernels import (
@@ -13,6 +14,7 @@ from fluvial.stream_apps.operators.alerts.kernels import (
     CELL,
     CELL_VALUES,
     CHANGE,
+    DAY_MS,
     RATE,
     THRESHOLD,
     ZSCORE,
@@ -71,6 +73,25 @@ def state_of_key(rule: Rule, state: RuleState, slot: int) -> RuleState:
     cells = slice(slot * cells_per_key(rule), (slot + 1) * cells_per_key(rule))
     key = slice(slot, slot + 1)
     return RuleState(state.alerts[key], state.values[key], state.cells[cells], state.cell_values[cells])
+
+
+def take_keys(rule: Rule, state: RuleState, slots: I64) -> RuleState:
+    """Return a copy of the state of some keys."""
+    cells = (slots[:, None] * cells_per_key(rule) + np.arange(cells_per_key(rule))).ravel()
+    return RuleState(state.alerts[slots], state.values[slots], state.cells[cells], state.cell_values[cells])
+
+
+def affects_later_rows(rule: Rule, state: RuleState, earliest_start: int) -> Mask:
+    """Return for which keys the rows from a time on may give other alerts than they would from the `initial_state`."""
+    alerts = state.alerts
+    has_effect: Mask = (alerts["open"] != NO_TIME) | (alerts["run"] > 0)
+    if rule.kind == RATE:
+        is_near = (rule.within == 0) | (alerts["previous"] + rule.within >= earliest_start)
+        has_effect |= (alerts["previous"] != NO_TIME) & is_near
+    if rule.kind == ZSCORE:
+        last_days = state.cells["day"].reshape(len(alerts), cells_per_key(rule)).max(axis=1)
+        has_effect |= last_days + rule.days >= earliest_start // DAY_MS
+    return has_effect
 
 
 def evaluate_rows(rule: Rule, state: RuleState, rows: FinalRows, generation: int) -> AlertRows:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Self
+from typing import Self
 
 import numpy as np
 
@@ -17,9 +17,10 @@ from fluvial.plan.planned import PlannedRekey
 from fluvial.plan.previews import previews_in
 from fluvial.plan.steps import AlertStep, CopyRowsStep, WindowStep
 from fluvial.stream_apps.gate import OutputGate
-from fluvial.stream_apps.operators.alerts.corrections.messages import can_have_unmet_keys, requests_with_fields
+from fluvial.stream_apps.operators.alerts.corrections.messages import requests_with_fields
 from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
+from fluvial.stream_apps.operators.windows.forgetting import KeyForgetting
 from fluvial.stream_apps.operators.windows.late_events import late_events
 from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
@@ -30,8 +31,6 @@ _NEWEST_COPIES = "newest_copies"
 _REPAIRS = "repairs"
 _LOOKUPS = "lookups"
 _PREVIEWS = "previews"
-# Keys are forgotten at multiples of this offset, not after batches: their ids decide the order of copies (R47).
-FORGET_EVERY_OFFSETS = 1 << 16
 
 
 def exported_states(forwards: Iterable[PlannedRekey]) -> frozenset[str]:
@@ -44,10 +43,6 @@ def _final_rows(rows: dict[str, Column]) -> dict[str, Column]:
     final = rows["final"]
     assert isinstance(final, Longs)
     return {name: take(column, np.flatnonzero(final.values)) for name, column in rows.items()}
-
-
-def _period(offsets: Any) -> Any:
-    return offsets // FORGET_EVERY_OFFSETS
 
 
 class WindowOperator(Operator):
@@ -91,22 +86,25 @@ class WindowOperator(Operator):
             generation=generation,
             upstream_partitions=upstream_partitions,
         )
-        # Alert rules keep a state for each key, by its id.
-        has_alerts = any(isinstance(follower, AlertStep) for follower in step.followers)
-        self._forgets_keys = self.aggregation.can_forget_keys and not has_alerts
+        self._has_alerts = any(isinstance(follower, AlertStep) for follower in step.followers)
+        self.forgetting = KeyForgetting(self.aggregation)
+        if self.repairs is not None:
+            self.forgetting.holders.append(self.repairs)
 
     def split(self, flow: Flow) -> Iterator[Flow]:
         """Yield a flow in the parts that `process` needs: keys are forgotten and added between them."""
-        offsets = flow.batch.offset
-        firsts = set(np.searchsorted(offsets, list(self._requested_keys(flow))).tolist())
-        if self._forgets_keys and len(offsets) and _period(offsets[0]) != _period(offsets[-1]):
-            firsts.update((np.flatnonzero(np.diff(_period(offsets))) + 1).tolist())
-        if not (firsts := firsts - {0}):
+        batch = flow.batch
+        requests = np.searchsorted(batch.offset, list(self._requested_keys(flow))).tolist()
+        firsts = sorted({*requests, *self.forgetting.find_boundaries(batch)} - {0})
+        if not firsts:
             yield flow
             return
-        for rows in np.split(np.arange(len(offsets)), sorted(firsts)):
-            end = int(offsets[rows[-1] + 1]) if rows[-1] + 1 < len(offsets) else flow.records.next_offset
-            yield replace(flow, records=before_offset(flow.records, end), batch=take_batch(flow.batch, rows))
+        # Pipelines that get the same parts also share what they compute from them.
+        if (name := ("parts", *firsts)) not in batch.shared:
+            batch.shared[name] = [take_batch(batch, rows) for rows in np.split(np.arange(len(batch)), firsts)]
+        ends = [*batch.offset[firsts].tolist(), flow.records.next_offset]
+        for part, end in zip(batch.shared[name], ends, strict=True):
+            yield replace(flow, records=before_offset(flow.records, end), batch=part)
 
     def process(self, flow: Flow) -> None:
         """Fold the events into their windows, publish the rows that are due, and invalidate those that lack late events.
@@ -169,6 +167,7 @@ class WindowOperator(Operator):
         """
         conditions = {
             "identified_from": self.aggregation.identified_from,
+            "forgets_from": self.forgetting.forgets_from,
             "holds_rows": int(self.aggregation.windows.has_due_rows),
             "unmatched": self.enrichment.unmatched if self.enrichment else 0,
         }
@@ -186,6 +185,8 @@ class WindowOperator(Operator):
         repeating = RepeatingWindowOperator(self._step, self._context)
         repeating.name = name
         repeating.repairs = None
+        repeating.forgetting.holders.clear()
+        repeating.forgetting.original = self.forgetting
         repeating.running_repairs = self.repairs
         return repeating
 
@@ -194,7 +195,7 @@ class WindowOperator(Operator):
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return a copy of the state."""
-        state = self.aggregation.state(buffer)
+        state = self.aggregation.state(buffer) | self.forgetting.state()
         if len(self._selection.newest_copies):
             state[_NEWEST_COPIES] = self._selection.newest_copies.copy()
         if self._previews is not None:
@@ -206,6 +207,7 @@ class WindowOperator(Operator):
     def restore(self, arrays: Arrays) -> None:
         """Restore a state that `state` returned."""
         self.aggregation.restore(arrays)
+        self.forgetting.restore(arrays)
         if self.repairs is not None:
             self.repairs.restore(part_of(_REPAIRS, arrays))
         if _NEWEST_COPIES in arrays:
@@ -228,7 +230,7 @@ class WindowOperator(Operator):
         """Return the keys whose fields are in requests for the correction of this pipeline's alerts, by offset (R80)."""
         aggregation = self.aggregation
         batch = flow.batch
-        if not can_have_unmet_keys(aggregation.pipeline):
+        if aggregation.pipeline.time == "key" and not self._has_alerts:
             return {}
         ticks = np.searchsorted(flow.records.offset, batch.offset[batch.kind != EVENT])
         own = aggregation.pipeline.name, aggregation.generation, max(len(aggregation.pipeline.key), 1)
@@ -240,12 +242,12 @@ class WindowOperator(Operator):
 
     def _update_keys_before(self, flow: Flow) -> None:
         """Forget keys, and add those of a request. That is the first record of its part, so ids do not depend on batches."""
-        batch = flow.batch
-        is_due = self._forgets_keys and len(batch) and _period(batch.offset[0]) > _period(self.aggregation.last_offset)
-        if is_due and self.aggregation.forget_keys() and self.repairs is not None:
-            self.repairs.note_forgotten_keys()
-        for fields in self._requested_keys(flow).values():
-            self.aggregation.key_ids(fields)
+        if len(flow.batch):
+            self.forgetting.forget_before(int(flow.batch.offset[0]))
+        # Otherwise an unknown key has no closed windows.
+        if self.aggregation.pipeline.time == "partition" or self.forgetting.forgets_from:
+            for fields in self._requested_keys(flow).values():
+                self.aggregation.key_ids(fields)
 
 
 class RepeatingWindowOperator(WindowOperator):

@@ -37,8 +37,9 @@ class SilentKeys:
 
     def __init__(self, stage: PartitionStage) -> None:
         self._stage = stage
-        # By pipeline, the time of each key at the last call of `overtaken_ticks`.
+        # By pipeline, the time of each key at the last call of `overtaken_ticks`, and the numbering of these keys.
         self._key_times: dict[str, I64] = {}
+        self._renumberings: dict[str, int] = {}
 
     def closing_ticks(self, silence_ms: int) -> list[ProducerRecord]:
         """Return ticks that close the windows of silent keys, if alerts or rollups wait for them (R38)."""
@@ -56,10 +57,11 @@ class SilentKeys:
         ticks: list[ProducerRecord] = []
         for aggregation, _ in self._closed_by_ticks():
             name = aggregation.pipeline.name
-            if name in self._key_times:
+            if self._renumberings.get(name) == aggregation.renumberings:
                 ticks += overtaken_ticks(aggregation, self._key_times[name])
             if name in self._stage.plan.forwards:
                 self._key_times[name] = aggregation.windows.keys["time"].copy()
+                self._renumberings[name] = aggregation.renumberings
         return ticks
 
     def last_ticks(self) -> list[ProducerRecord]:

@@ -1,4 +1,4 @@
-"""Keys that never return leave the state, and no row shows it (R39)."""
+"""Keys that never return leave the state, and no row shows it (R39, R120, R121)."""
 
 import random
 from dataclasses import replace
@@ -7,17 +7,22 @@ from typing import Any
 import pytest
 
 from fluvial import Count, Declaration, Hopping, Increase, Latest, Pipeline, Quantile, Session, Sum, Top, Tumbling
-from fluvial.declare.alert_rules import AlertRule, Threshold
+from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.engine import windows as engine
 from fluvial.engine.snapshots import arrays_of
-from fluvial.stream_apps.operators.windows import operator as operators
+from fluvial.stream_apps.operators.windows import forgetting
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
+from fluvial.stream_apps.operators.windows.repair import forgotten_keys
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.testing.memory import _rows
+from fluvial.testing.memory import ANY_TIME_MS, _rows
 from fluvial.transport.messages import PlainRecord
+from fluvial.verify.oracle import oracle
+from fluvial.verify.oracle.recompute import Recompute
+from support.engine import rows_of
 from support.repairs import SteppedWorker, assert_same_tables, in_order
+from support.seeds import split_seeds
+from support.sql import differences, query, table_sql
 from support.stages import Stages, fetch, tick
 
 AGGREGATES = {"n": Count(), "total": Sum("value"), "median": Quantile("value", 0.5), "sites": Top("site", 2)}
@@ -30,14 +35,27 @@ MINUTES = Pipeline(
     aggregates=AGGREGATES,
     table="minutes",
 )
+BY_KEY = replace(MINUTES, time="key", idle_timeout_ms=2 * MINUTE_MS, early_ms=0)
+COUNTS = Pipeline(
+    READINGS,
+    key=("sensor_id", "metric"),
+    window=Tumbling(MINUTE_MS),
+    lateness_ms=10_000,
+    idle_timeout_ms=2 * MINUTE_MS,
+    early_ms=0,
+    value="value",
+    aggregates=("count", "sum"),
+    table="minutes",
+)
 WINDOWS = [Tumbling(MINUTE_MS), Hopping(MINUTE_MS, 20_000), Session(20_000)]
 TOTALS = Pipeline(MINUTES, key=(), window=Tumbling(HOUR_MS), aggregates={"n": Sum("n")}, table="totals")
 
 
 @pytest.fixture(autouse=True)
 def forget_soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operators, "FORGET_EVERY_OFFSETS", 16)
-    monkeypatch.setattr(engine, "TOLERATED_KEYS", 4)
+    monkeypatch.setattr(forgetting, "FORGET_EVERY_OFFSETS", 16)
+    monkeypatch.setattr(forgetting, "TOLERATED_KEYS", 4)
+    monkeypatch.setattr(oracle, "FORGET_EVERY_OFFSETS", 16)
 
 
 def reading(sensor: int, time_ms: int, value: float = 1.0) -> dict[str, Any]:
@@ -75,9 +93,11 @@ def process(stages: Stages, log: list[PlainRecord], rng: random.Random | None) -
 
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
+@pytest.mark.parametrize("pipeline", [MINUTES, BY_KEY], ids=["partition time", "key time"])
 @pytest.mark.slow
-def test_the_state_does_not_grow_with_keys_that_never_return(window):
-    stages = Stages(Declaration((replace(MINUTES, window=window, early_ms=0),)))
+def test_the_state_does_not_grow_with_keys_that_never_return(pipeline, window, monkeypatch):
+    monkeypatch.setattr(forgotten_keys, "MOST_FORGOTTEN_KEYS", 100)
+    stages = Stages(Declaration((replace(pipeline, window=window, early_ms=0),)))
     log = stages.log_of(READINGS.name, [reading(10_000 + number, number * 10_000) for number in range(2_400)])
     stage, sizes = stages.new(READINGS.name), []
     for end in range(48, len(log) + 1, 48):
@@ -103,7 +123,7 @@ def test_rows_are_those_of_a_worker_that_forgets_nothing(window, seed, monkeypat
     stages = Stages(Declaration((replace(MINUTES, window=window, early_ms=0),)))
     log = stages.log_of(READINGS.name, churn(seed))
     rows, _, keys = process(stages, log, random.Random(seed))
-    monkeypatch.setattr(engine, "TOLERATED_KEYS", len(log))
+    monkeypatch.setattr(forgetting, "TOLERATED_KEYS", len(log))
     all_rows, _, all_keys = process(stages, log, None)
     assert rows == all_rows
     assert keys < all_keys / 3
@@ -145,15 +165,196 @@ def test_repairs_find_the_events_of_forgotten_keys(window):
 @pytest.mark.parametrize(
     "declaration",
     [
-        Declaration((replace(MINUTES, time="key", idle_timeout_ms=5 * MINUTE_MS),)),
+        Declaration((replace(BY_KEY, late="drop"),)),
         Declaration((replace(MINUTES, aggregates={"used": Increase("value")}),)),
         Declaration((Pipeline(READINGS, key="sensor_id", window=Latest(), time="partition", table="minutes"),)),
-        Declaration((MINUTES,), alerts=(AlertRule("high", "minutes", Threshold(above=5), "total"),)),
+        Declaration((MINUTES,), alerts=(AlertRule("high", "minutes", Threshold(above=0), "total"),)),
     ],
-    ids=["clock", "baseline", "newest event", "alert"],
+    ids=["no repairs", "baseline", "newest event", "firing alert"],
 )
 def test_keys_with_a_state_of_their_own_stay(declaration):
     stages = Stages(declaration)
     stage = stages.new(READINGS.name)
     stage.process(fetch(stage, stages.log_of(READINGS.name, [reading(n, n * MINUTE_MS) for n in range(200)])))
     assert aggregations_of(stage)["minutes"].key_count == 200
+
+
+def unruly_events(rng: random.Random, count: int = 300) -> list[dict[str, Any]]:
+    """Return readings of short-lived sensors with two metrics. Some return with old or repeated readings, or bring a history."""
+    events: list[dict[str, Any]] = []
+    for number in range(count):
+        now_ms = 10 * HOUR_MS + number * 10_000
+        sensor = rng.choice([0, number // 2, number // 2, rng.randrange(number // 2 + 1), max(number // 2 - 12, 0)])
+        age_ms = rng.choice([0, 0, 9_000, rng.randrange(6 * MINUTE_MS)])
+        times = range(now_ms - age_ms, now_ms + 1, 19_000) if rng.random() < 0.1 else [now_ms - age_ms]
+        metric = rng.choice("mn")
+        events += [reading(sensor, time_ms, rng.uniform(0, 4)) | {"metric": metric} for time_ms in times]
+        if rng.random() < 0.1:
+            events.append(rng.choice(events))
+    return events
+
+
+def process_with_restarts(
+    stages: Stages, log: list[PlainRecord], rng: random.Random
+) -> tuple[PartitionStage, list[Any]]:
+    """Return the last stage and all outputs."""
+    stage = stages.new(READINGS.name)
+    outputs = []
+    while stage.next_offset < len(log):
+        outputs.append(stage.process(fetch(stage, log, stage.next_offset, stage.next_offset + rng.randint(1, 60))))
+        if rng.random() < 0.3:
+            stage = stages.restart(stage)
+    return stage, outputs
+
+
+def by_window(rows: Any) -> list[Any]:
+    return sorted(rows, key=lambda row: (row["sensor_id"], row["metric"], row["window_start"], row["source_offset"]))
+
+
+@pytest.mark.parametrize("window", WINDOWS, ids=str)
+@pytest.mark.parametrize("seed", split_seeds(range(12), default=2))
+def test_live_rows_are_the_oracles_whatever_the_batches_restarts_and_alerts(window, seed):
+    rng = random.Random(seed)
+    rules = [AlertRule("high", "minutes", Threshold(above=2), "sum")] * (seed % 2)
+    stages = Stages(Declaration((replace(COUNTS, window=window),), alerts=tuple(rules)))
+    events = unruly_events(rng)
+    log = []
+    records = []
+    for event, record in zip(events, stages.log_of(READINGS.name, events), strict=True):
+        records.append(oracle.Record(len(log), ANY_TIME_MS, "event", record.key, event | {"sequence": None}))
+        log.append(record)
+        if rng.random() < 0.2:
+            record_key = rng.choice(log[-rng.choice([3, 60]) :]).key
+            time_ms = event["event_time"] + MINUTE_MS
+            records.append(oracle.Record(len(log), ANY_TIME_MS, "keyed_tick", record_key, time=time_ms))
+            log.append(tick(time_ms, record_key))
+    stage, outputs = process_with_restarts(stages, log, rng)
+    ledger = stage.ledger()["minutes"]
+    rows = [row for output in outputs for _, columns in output.rows for row in rows_of(columns)]
+
+    everything = oracle.Oracle(stage.plan.pipelines[0], 0, 0, 0, 0)
+    sample = Recompute(stage.plan.pipelines[0], partition=0, wants=lambda key: key[1] == "m")
+    for reference in (everything, sample):
+        reference.forgets_from = ledger["forgets_from"]
+        for record in records:
+            reference.handle(record)
+    assert by_window(rows) == by_window(everything.result.rows)
+    assert by_window(row for row in rows if row["metric"] == "m") == by_window(sample.final_rows())
+    assert ledger["late"] == everything.result.ledger.late
+    at_once = stages.new(READINGS.name)
+    at_once.process(fetch(at_once, log))
+    assert at_once.ledger()["minutes"]["forgets_from"] == ledger["forgets_from"]
+
+
+@pytest.mark.parametrize("window", WINDOWS, ids=str)
+@pytest.mark.parametrize("seed", split_seeds(range(6), default=1, unit=0))
+def test_a_table_and_its_rollup_equal_sql(window, seed, monkeypatch):
+    monkeypatch.setattr(forgotten_keys, "MOST_FORGOTTEN_KEYS", 20)
+    rng = random.Random(seed)
+    pipeline = replace(COUNTS, window=window)
+    totals = Pipeline(pipeline, key=(), window=Tumbling(HOUR_MS), aggregates={"n": Sum("count")}, table="totals")
+    has_rollup = isinstance(window, Tumbling)
+    worker = SteppedWorker(Declaration((pipeline, totals) if has_rollup else (pipeline,)))
+    events = unruly_events(rng)
+    for first in range(0, len(events), 40):
+        worker.send(events[first : first + 40])
+        worker.disturb(rng)
+    worker.publish_ticks(20 * HOUR_MS)
+    worker.repair()
+    expected = query(table_sql(pipeline, "SELECT DISTINCT * FROM events"), events=events)
+    tables = worker.tables()
+    assert differences(pipeline.key, tables["minutes"], [row | {"final": True} for row in expected]) == []
+    assert worker.ledger("minutes")["forgets_from"]
+    if has_rollup:
+        assert sum(row["n"] for row in tables["totals"]) == sum(row["count"] for row in expected)
+
+
+def test_a_backfill_of_one_device_after_another_is_not_late():
+    stages = Stages(Declaration((BY_KEY,)))
+    stage = stages.new(READINGS.name)
+    events = [reading(sensor, hour * HOUR_MS) for sensor in range(30) for hour in range(10)]
+    stage.process(fetch(stage, stages.log_of(READINGS.name, events)))
+    assert stage.ledger()["minutes"]["aggregated"] == len(events)
+
+
+@pytest.mark.parametrize(
+    ("sensor", "minute", "remembered_keys", "outcome"),
+    [(3, 5, 1_000, "repaired"), (999, 5, 1_000, "repaired"), (3, 3, 1_000, "unrepairable"), (3, 3, 2, "unrepairable")],
+    ids=["buffered readings", "new device", "its own window", "its own window, long ago"],
+)
+def test_after_retention_only_windows_without_deleted_events_are_written(
+    sensor, minute, remembered_keys, outcome, monkeypatch
+):
+    monkeypatch.setattr(forgotten_keys, "MOST_FORGOTTEN_KEYS", remembered_keys)
+    worker = SteppedWorker(Declaration((COUNTS,)))
+    worker.send([reading(number, (3 + number // 4) * MINUTE_MS) for number in range(200)])
+    for place in list(worker.stages):
+        worker.checkpoint(place)
+        worker.restart(place)
+    worker.first_offset = 20
+    worker.send([reading(sensor, minute * MINUTE_MS, 2.0)])
+    worker.repair()
+    assert worker.ledger("minutes")[outcome] == 1
+    assert sum(row["sum"] == 2.0 for row in worker.tables()["minutes"]) == (outcome == "repaired")
+
+
+RULES = [
+    AlertRule("high", "minutes", Threshold(above=3.5), "total", raise_after=2, clear_after=2),
+    AlertRule("rising", "minutes", RateOfChange(above=0.0, within_ms=40 * HOUR_MS), "total"),
+    AlertRule("unusual", "minutes", ZScore(beyond=0.5, days=2, at_least=2), "total"),
+    AlertRule("silent", "minutes", Silence(50 * HOUR_MS), where=(("sensor_id", "s*3"),)),
+]
+
+
+@pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule.name)
+@pytest.mark.parametrize("pipeline", [MINUTES, BY_KEY], ids=["partition time", "key time"])
+@pytest.mark.parametrize("seed", split_seeds(range(3), default=1, unit=0))
+def test_alerts_are_those_of_a_worker_that_forgets_nothing(rule, pipeline, seed, monkeypatch):
+    rng = random.Random(seed)
+    stages = Stages(Declaration((pipeline,), alerts=(rule,)))
+    events = [
+        reading(
+            number // 4 + rng.choice([0, 1, 2, 3, 20]),
+            number // 8 * 24 * HOUR_MS + number % 8 * MINUTE_MS,
+            rng.uniform(0, 5),
+        )
+        for number in range(500)
+    ]
+    log = stages.log_of(READINGS.name, events)
+
+    def run() -> tuple[list[Any], int]:
+        stage, outputs = process_with_restarts(stages, log, rng)
+        alerts = [
+            row
+            for output in outputs
+            for part in output.alerts
+            for row in rows_of({**part, "final": part["generation"]})
+        ]
+        return sorted(alerts, key=str), aggregations_of(stage)["minutes"].key_count
+
+    alerts, keys = run()
+    monkeypatch.setattr(forgetting, "TOLERATED_KEYS", len(log))
+    all_alerts, all_keys = run()
+    assert alerts
+    assert alerts == all_alerts
+    assert keys < all_keys
+
+
+def test_a_checkpoint_with_all_keys_shrinks_and_a_new_rollup_gets_the_rows_of_that_history(monkeypatch):
+    events = unruly_events(random.Random(1), count=450)
+    stages = Stages(Declaration((BY_KEY,)))
+    log = stages.log_of(READINGS.name, events)
+    stage = stages.new(READINGS.name)
+    with monkeypatch.context() as before_upgrade:
+        before_upgrade.setattr(forgetting, "TOLERATED_KEYS", len(log))
+        outputs = [stage.process(fetch(stage, log, end=400))]
+    former_keys = aggregations_of(stage)["minutes"].key_count
+    stage = stages.restart(stage)
+    outputs.append(stage.process(fetch(stage, log, 400)))
+    assert aggregations_of(stage)["minutes"].key_count < former_keys / 3
+
+    totals = Pipeline(BY_KEY, key=(), window=Tumbling(HOUR_MS), aggregates={"n": Count()}, table="totals")
+    stages = Stages(Declaration((BY_KEY, totals)))
+    stage = stages.restart(stage)
+    copies = [copy for copy in stages.copies_in(stage, stage.catch_up(fetch(stage, log))) if copy.value]
+    assert len(copies) == sum(len(columns["final"]) for output in outputs for _, columns in output.rows)

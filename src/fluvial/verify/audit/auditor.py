@@ -579,6 +579,7 @@ class Auditor:
                     (name, partition) for (_, partition, name), line in ledger.items() if self._has_repairs(line)
                 },
             )
+            source.forgets_from = {at[1:]: line.forgets_from for at, line in ledger.items() if at[0] == topic}
             source.identified_from = {at[1:]: line.identified_from for at, line in ledger.items() if at[0] == topic}
             for (name, partition), until in sorted(covered.items()):
                 if name == topic:

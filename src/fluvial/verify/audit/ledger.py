@@ -54,6 +54,8 @@ class LedgerLine:
     # Of a join, before repairs: the right events that matched no left one, and the matches of left events after their first.
     unmatched_right: int = 0
     further_matches: int = 0
+    # Of pipelines with a time per key: the offset from which they forget idle keys; 0 until then.
+    forgets_from: int = 0
 
     @property
     def adds_up(self) -> bool:

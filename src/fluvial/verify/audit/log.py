@@ -259,6 +259,7 @@ class SourceRecompute:
     erased: dict[str, set[Values]] = field(default_factory=lambda: defaultdict(set))
     # By partition and pipeline, from the ledger.
     identified_from: Mapping[tuple[int, str], int] = field(default_factory=dict)
+    forgets_from: Mapping[tuple[int, str], int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         """Create the samples; partitions are added by `read`."""
@@ -326,6 +327,7 @@ class SourceRecompute:
             has_repairs=(p.name, partition) in self.repaired,
         )
         part.identified_from = self.identified_from.get((partition, p.name), 0)
+        part.forgets_from = self.forgets_from.get((partition, p.name), 0)
         self.parts[p.name].append(part)
         return part
 

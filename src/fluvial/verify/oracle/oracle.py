@@ -152,6 +152,9 @@ def _value(function: EventFunction, event: Event) -> Any:
 # 0001-01-01T00:00Z (R3).
 EARLIEST_MS = -62_135_596_800_000
 
+# R120.
+FORGET_EVERY_OFFSETS = 65_536
+
 NEVER = -math.inf
 Instant = int | float  # epoch ms, or NEVER
 
@@ -231,18 +234,22 @@ class Oracle:
         self.P: Instant = NEVER
         self.closed_at: Instant = NEVER
         self.next_close: Instant = math.inf  # with partition time: no window closes before P is here
-        self.C: Instant = NEVER  # of every key, with partition time
+        self.C: Instant = NEVER  # of unknown keys; with partition time, of every key
         self.keys: dict[tuple[Any, ...], Key] = {}
         self.of_record_key: dict[bytes | None, list[Key]] = {}
         self.busy: dict[tuple[Any, ...], Key] = {}  # those with open windows, in the order in which they were last seen
         self.offset = -1
         self.identified_from = 0  # R36
+        self.forgets_from = 0  # R120; a sample of the keys could not tell
         self.disorder_ms = pipeline.disorder_ms
         self.result = OracleResult()
 
     # One record.
 
     def handle(self, record: Record) -> None:
+        begins_period = record.offset // FORGET_EVERY_OFFSETS > self.offset // FORGET_EVERY_OFFSETS
+        if begins_period and 0 < self.forgets_from <= record.offset and self.P > NEVER:
+            self._move_horizon()
         self.offset = record.offset
         self.result.ledger.records += 1
         match record.kind:
@@ -343,9 +350,19 @@ class Oracle:
     def known_key(self, values: tuple[Any, ...], record_key: bytes | None) -> Key | None:
         """Return the key with these values; it is known from now on (R4)."""
         if values not in self.keys:
-            self.keys[values] = Key(values, record_key)
+            self.keys[values] = Key(values, record_key, C=self.C)
             self.of_record_key.setdefault(record_key, []).append(self.keys[values])
         return self.keys[values]
+
+    def _move_horizon(self) -> None:
+        """R120."""
+        timeout = self.pipeline.idle_timeout_ms
+        step = max(timeout // 4, 1)
+        self.C = closed_through(self.pipeline.window, (self.P - timeout) // step * step)
+        self.keys = {values: key for values, key in self.keys.items() if max(key.H, key.C) > self.C}
+        self.of_record_key = {}
+        for key in self.keys.values():
+            self.of_record_key.setdefault(key.record_key, []).append(key)
 
     # Steps 4 to 6.
 
@@ -534,7 +551,7 @@ class Oracle:
         row: Row = dict(zip(self.pipeline.key, values, strict=True))
         row["window_start"] = window.start
         row["window_end"] = window.end
-        series = series or self.keys[values].series
+        series = series or (self.keys[values].series if values in self.keys else Series())
         row.update(aggregate(self.aggregates, window.events, (window.start, window.end), series, offset))
         row["duplicates"] = sum(at <= offset for at in window.duplicates)
         row["final"] = final

@@ -190,7 +190,8 @@ class Recompute(Oracle):
 
     def windows_of(self, values: Values) -> list[tuple[int, int, int]]:
         """Return start, end and the offset of the newest event of each final or open window of a key."""
-        still_open = [_extent(window) for window in self.keys[values].windows if window.start in self._span]
+        windows = self.keys[values].windows if values in self.keys else []
+        still_open = [_extent(window) for window in windows if window.start in self._span]
         return [*self._closed.get(values, ()), *still_open]
 
     def open_windows(self) -> Iterator[tuple[Values, OpenWindow]]:

@@ -47,7 +47,7 @@ def find_split_windows(
     """
     owners: dict[Values, list[Recompute]] = defaultdict(list)
     for partition in recomputed:
-        for values in partition.keys:
+        for values in {**partition.keys, **partition.finals}:  # a forgotten key only has its final rows
             owners[values].append(partition)
     split: dict[tuple[Values, int], set[WindowPart]] = {}
     for values, partitions in owners.items():

@@ -45,7 +45,8 @@ class Request:
     Attributes:
         keys: the `key_hashes` of their keys.
         since: for each key, the least ``window_start`` (epoch ms) of these rows.
-        fields: the columns of the keys if the pipeline `can_have_unmet_keys`, otherwise none.
+        fields: the columns of the keys. The live windows may have forgotten a key, or never met it: rows also come from corrected
+            rows upstream, from new versions of lookups, and from replays. Requests of version 0.2 can lack them.
     """
 
     pipeline: str
@@ -94,15 +95,6 @@ def has_row_rules(plan: TopicPlan, pipeline: PlannedPipeline) -> bool:
     return any(not isinstance(rule.condition, Silence) for rule in plan.alerts.get(pipeline.name, ()))
 
 
-def can_have_unmet_keys(pipeline: PlannedPipeline) -> bool:
-    """Return whether a key can have final rows although the live windows have had no event of it.
-
-    Such rows come from corrected rows upstream, from new versions of lookups, or from a replay. With a time per key, the windows
-    of that key would not have closed.
-    """
-    return pipeline.time == "partition"
-
-
 def request_records(
     plan: TopicPlan, pipeline: PlannedPipeline, *, partition: int, generation: int, rows: Mapping[str, Column]
 ) -> list[ProducerRecord]:
@@ -119,7 +111,7 @@ def request_records(
     columns = key_spans(rows, pipeline.key)
     keys, earliest = np.unique(key_hashes(columns)[order], return_index=True)
     since = starts.values[order[earliest]]
-    fields = [column.take(order[earliest]) for column in columns] if can_have_unmet_keys(pipeline) else []
+    fields = [column.take(order[earliest]) for column in columns]
     sizes = np.full(len(keys), keys.itemsize + since.itemsize)
     for column in fields:
         sizes += column.length + len('"==", ')
@@ -160,17 +152,18 @@ def messages_in(records: RecordColumns, batch: StageBatch) -> list[tuple[int, Me
     """Return the messages among the ticks of a batch of some records, with their offsets."""
     if batch.kind.max(initial=EVENT) == EVENT:
         return []
-    return list(_read_messages(records, np.searchsorted(records.offset, batch.offset[batch.kind != EVENT])))
+    ticks = np.searchsorted(records.offset, batch.offset[batch.kind != EVENT])
+    return list(_read_messages(records, ticks, logging.WARNING))
 
 
 def requests_with_fields(records: RecordColumns, rows: I64) -> Iterator[tuple[int, Request]]:
     """Yield the requests that have the fields of their keys, among some rows of records, with their offsets."""
-    for offset, message in _read_messages(records, rows):
+    for offset, message in _read_messages(records, rows, logging.DEBUG):  # `messages_in` warns
         if isinstance(message, Request) and message.fields:
             yield offset, message
 
 
-def _read_messages(records: RecordColumns, rows: I64) -> Iterator[tuple[int, Message]]:
+def _read_messages(records: RecordColumns, rows: I64, log_level: int) -> Iterator[tuple[int, Message]]:
     """Yield the messages among some rows of records, with their offsets. Invalid ones are logged and skipped."""
     headers = header_values(records, HEADER) if len(rows) else None
     if headers is None:
@@ -180,7 +173,8 @@ def _read_messages(records: RecordColumns, rows: I64) -> Iterator[tuple[int, Mes
         try:
             message = _parse(json.loads(headers.bytes_at(row) or b""))
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
-            log.warning(
+            log.log(
+                log_level,
                 "%s[%d]@%d: ignoring the invalid header %s (%r); `fluvial alerts check` shows whether alerts are wrong",
                 records.topic,
                 records.partition,

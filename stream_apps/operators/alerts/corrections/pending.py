@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.records import I64
 from fluvial.engine.layout import NO_TIME, as_records, as_words, fields
 from fluvial.stream_apps.operators.alerts.corrections.messages import Answer
 from fluvial.stream_apps.operators.alerts.kernels import FinalRows, Rule, RuleState
@@ -105,6 +106,14 @@ class PendingCorrections:
             key.rows = []
             key.alerts = []
         return changes
+
+    def keep_slots(self, slots: I64) -> None:
+        """Renumber these ascending slots from 0. They include those of all pending keys."""
+        self.keys = {int(np.searchsorted(slots, slot)): key for slot, key in self.keys.items()}
+        self._slots_by_hash = {key.hash: slot for slot, key in self.keys.items()}
+        for slot, key in self.keys.items():
+            key.rows = [(slot, *row[1:]) for row in key.rows]
+            key.alerts = [(slot, *alert[1:]) for alert in key.alerts]
 
     def state(self) -> dict[str, NDArray[Any]]:
         """Return a copy of the state; nothing if no key is pending."""

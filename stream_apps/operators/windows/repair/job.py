@@ -23,7 +23,7 @@ class WindowJob(Job):
         exported: the aggregates whose states rollups merge.
         upstream_partitions: of a rekeyed topic.
         closed_through: for each entry, the time through which the windows of its key are closed.
-        first_offsets: for each entry, an offset before which the pipeline has seen no event of its key.
+        first_offsets: for each entry, an offset before which the pipeline has seen no event of its windows.
         outdated_from: for each entry, the earliest time at which any pending entry may change its key.
         live_ends: for each entry, the end of the open live sessions that its events may have started.
         enrichment: the lookups, if the pipeline has any.

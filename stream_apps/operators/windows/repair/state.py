@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns
 from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import Table
+from fluvial.engine.layout import NO_TIME, Table
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, field_names, part_of, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
@@ -20,6 +20,7 @@ from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.operators.windows.repair import pending
 from fluvial.stream_apps.operators.windows.repair.affected_keys import find_affected_keys
 from fluvial.stream_apps.operators.windows.repair.baselines import BaselineHistory
+from fluvial.stream_apps.operators.windows.repair.forgotten_keys import ForgottenKeys
 from fluvial.stream_apps.operators.windows.repair.job import WindowJob
 from fluvial.stream_apps.operators.windows.repair.lookup_changes import FormerPositions
 from fluvial.stream_apps.operators.windows.repair.missed import partly_late, starts_session
@@ -69,6 +70,7 @@ class WindowRepairs(RepairQueue):
         self._births: list[tuple[int, int]] = []
         self._key_count = 0
         self._hashes = np.zeros(0, np.int64)
+        self._forgotten = ForgottenKeys()
         self._lacks_index = self._is_finding_keys = False
         self._next_time = -ENDLESS
 
@@ -88,12 +90,21 @@ class WindowRepairs(RepairQueue):
         if self._reads_rows:
             self._add(self._corrected_rows(batch))
 
-    def note_forgotten_keys(self) -> None:
-        """Note that the keys have new ids. From now on, any key may have had events before the live windows met it."""
-        self._births = []
-        self._key_count = 0
-        self._hashes = np.zeros(0, np.int64)
-        self._index.unread_from = 0
+    def needed_keys(self, earliest_start: int) -> I64:
+        """Return no ids: entries have the hashes of their keys. See `KeyHolder`."""
+        return np.zeros(0, np.int64)
+
+    def keep_keys(self, ids: I64) -> None:
+        """Note that only these keys remain. The others may return, and have had events before they get their next id."""
+        if self._pipeline.time == "partition":
+            self._index.unread_from = 0
+        if self._index.unread_from:
+            dropped_ids = np.delete(np.arange(self._aggregation.key_count), ids)
+            self._forgotten.add(self._key_hashes()[dropped_ids], self._aggregation.closed_for(dropped_ids))
+        offsets, counts = np.unique(self._birth_offsets(ids), return_index=True)
+        self._births = list(zip(counts.tolist(), offsets.tolist(), strict=True))
+        self._key_count = len(ids)
+        self._hashes = self._hashes[ids[ids < len(self._hashes)]]
 
     def note_missed(self, aggregated: Aggregated, partition_time: int) -> None:
         """Note the events that windows lack, and new baselines. ``partition_time`` is that before their batch."""
@@ -192,7 +203,7 @@ class WindowRepairs(RepairQueue):
             upstream_partitions=self._upstream_partitions,
             entries=entries,
             closed_through=closed_through,
-            first_offsets=self._first_offsets(key_ids),
+            first_offsets=self._first_offsets(entries, key_ids),
             index=index,
             enrichment=None if self._former_positions is None else self._former_positions.for_job(),
             outdated_from=entries["first"] if self._baselines is None else _outdated_from(keys, self._with_taken()),
@@ -265,7 +276,14 @@ class WindowRepairs(RepairQueue):
         ids[positions[positions >= 0]] = np.flatnonzero(positions >= 0)
         return ids[find(distinct, keys)]
 
-    def _first_offsets(self, key_ids: I64) -> I64:
+    def _first_offsets(self, entries: Table, key_ids: I64) -> I64:
+        """Return for each entry an offset before which the pipeline has seen no event of its windows."""
+        window = self._pipeline.window
+        # Only the events show where a session begins.
+        first_starts = NO_TIME if window.is_merging else window.first_start(entries["first"])
+        return np.where(self._forgotten.closed_for(entries["key"]) <= first_starts, self._birth_offsets(key_ids), 0)
+
+    def _birth_offsets(self, key_ids: I64) -> I64:
         if not self._index.unread_from:
             return np.zeros_like(key_ids)
         counts, offsets = np.array([(0, 0), *self._births, (self._key_count, self._index.end)], np.int64).T
@@ -281,6 +299,7 @@ class WindowRepairs(RepairQueue):
             **with_prefix("withheld", self._gate.state()),
             **({} if self._former_positions is None else self._former_positions.state(buffer)),
             **({} if self._baselines is None else self._baselines.state(buffer)),
+            **with_prefix("forgotten", self._forgotten.state(buffer)),
             "births": np.array(self._births, np.int64).reshape(-1, 2),
             "counts": np.array([self.repaired, self.unrepairable, self._lacks_index], np.int64),
         }
@@ -301,6 +320,7 @@ class WindowRepairs(RepairQueue):
         self._gate.restore(part_of("withheld", arrays))
         if self._former_positions is not None:
             self._former_positions.restore(arrays)
+        self._forgotten.restore(part_of("forgotten", arrays))
         self._births = [(count, offset) for count, offset in arrays["births"].tolist()]
         _, _, self._lacks_index = arrays["counts"].tolist()
 

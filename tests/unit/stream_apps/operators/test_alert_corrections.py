@@ -20,6 +20,8 @@ from fluvial.stream_apps.operators.alerts.corrections.evaluation import Correcti
 from fluvial.stream_apps.operators.alerts.corrections.messages import HEADER, message_record, request_records
 from fluvial.stream_apps.operators.alerts.corrections.service import alert_operators, pending_corrections
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.windows import forgetting
+from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.shipped import SENSOR_HOUR
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.memory import ANY_TIME_MS
@@ -170,6 +172,26 @@ def test_alerts_converge_for_any_order_of_rows_corrections_answers_and_restarts(
     partition.assert_alerts_follow_from_rows()
     stage = partition.stages.new(TOPIC)
     assert alerts_in(stage.process(fetch(stage, partition.log))) == partition.published
+
+
+@pytest.mark.parametrize("pipeline", [SENSOR_HOUR, BY_PARTITION_TIME], ids=["key time", "partition time"])
+def test_alerts_of_a_forgotten_key_are_corrected_while_others_are_forgotten(pipeline, monkeypatch) -> None:
+    monkeypatch.setattr(forgetting, "FORGET_EVERY_OFFSETS", 8)
+    monkeypatch.setattr(forgetting, "TOLERATED_KEYS", 2)
+    partition = Partition(HOT, pipeline)
+    for day in range(20):
+        partition.send(f"s{day}", 24 * day, 20.0)
+    partition.process()
+    partition.correct("s1", 24, 45.0)
+    partition.process()
+    answer = partition.answer(partition.take_job())
+    partition.send("s1", 24 * 20, 20.0)
+    for day in range(21, 40):
+        partition.send(f"s{day}", 24 * day, 20.0)
+    partition.append(answer)
+    assert partition.settle() == [(24, "resolved")]
+    partition.assert_alerts_follow_from_rows()
+    assert aggregations_of(partition.stage)["sensor_hour"].key_count < 12
 
 
 def test_withdrawn_alert_is_not_resolved_later() -> None:
