@@ -13,6 +13,7 @@ from typing import Any
 
 from fluvial.alerts.check import check_alerts
 from fluvial.alerts.stored import time_range
+from fluvial.avro.sql_types import SQL_TABLE
 from fluvial.cassandra import connected
 from fluvial.cluster import LocalCluster
 from fluvial.declare.pipelines import Pipeline
@@ -35,7 +36,9 @@ from support.programs import FLUVIAL
 from support.trials.plain_producer import PlainProducer
 from support.trials.readers import archived_rows, streamed_rows
 from support.trials.report import Outcome
+from support.trials.rides import fill_reference
 from support.trials.trial import START_SECONDS, Trial
+from support.view_deployments import ViewDeployment
 
 MAX_SHOWN = 3
 OF_OTHER_READERS = ("author_sessions", "trending_hour")
@@ -130,7 +133,9 @@ class ConvergenceTrial(Trial):
         assert self.wait_until(lambda: not producer.has_history, START_SECONDS + self.size.seconds)
         self._store_buildings(BACKDATED_BUILDINGS)
         producer.stop()
-        producer.close_windows([topic.name for topic in self.catalog.topics if topic.role == "events"])
+        topics = [topic for topic in self.catalog.topics if topic.role == "events"]
+        # A changing table has no windows.
+        producer.close_windows([t.name for t in topics if not t.schema.get(SQL_TABLE, {}).get("primary_key")])
         self._end_phase("sent")
 
     def _require_convergence(self, events: Mapping[str, Sequence[Event]], expected: dict[str, list[dict]]) -> None:
@@ -138,9 +143,27 @@ class ConvergenceTrial(Trial):
         self.outcome.events = sum(map(len, events.values()))
         with connected(self.settings.cassandra, "read") as session:
             self._wait_until_converged(session, expected)
-        if not self.outcome.violations:
+        if "tables equal SQL" in self.outcome.phases:
             self._check_other_readers(expected)
         self.outcome.peak_mb = round(max(self.processes.peak_mb.values()), 1)
+
+    def _require_equal_views(self, events: Mapping[str, Sequence[Event]]) -> None:
+        """Wait until the tables of `rides.VIEWS` equal their statements."""
+        with connected(self.settings.cassandra, "read", keyspace=self.settings.cassandra.keyspace) as session:
+            views = ViewDeployment(self.settings, self.commands, session)
+            fill_reference(views.reference, events)
+            if self.wait_until(lambda: not views.differences(), self.size.converge_seconds):
+                self._end_phase("views equal SQL")
+            self.outcome.violations += [f"I8: {name}: {line}" for name, line in views.differences().items()]
+            row_counts = {view.name: len(views.reference.compute(view.name)) for view in views.catalog.views}
+        self.outcome.seen["rows of views"] = row_counts
+        self.outcome.rows += sum(row_counts.values())
+        self.outcome.violations += [f"{name} has no rows to compare" for name, count in row_counts.items() if not count]
+
+    def _write_declaration(self, name: str, text: str) -> str:
+        """Write a file into the trial's folder, and return its path."""
+        (self.folder / name).write_text(text)
+        return str(self.folder / name)
 
     def _wait_for_progress(self) -> None:
         """Wait until the workers and the sink commit further offsets."""

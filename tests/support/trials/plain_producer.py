@@ -6,7 +6,7 @@ import itertools
 import random
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import fastavro
 from confluent_kafka import Producer
@@ -59,11 +59,14 @@ class SteadyProducer(threading.Thread):
     def run(self) -> None:
         """Send events at every step."""
         while not self.stopped.wait(STEP_SECONDS):
-            now_ms = time.time_ns() // 1_000_000
-            self.step(now_ms)
-            while self._delayed and self._delayed[0][0] <= now_ms:
-                self.send(*heapq.heappop(self._delayed)[2:])
-            self._producer.poll(0)
+            self.advance(time.time_ns() // 1_000_000)
+
+    def advance(self, now_ms: int) -> None:
+        """Send the events of a moment, and the delayed ones that are due."""
+        self.step(now_ms)
+        while self._delayed and self._delayed[0][0] <= now_ms:
+            self.send(*heapq.heappop(self._delayed)[2:])
+        self._producer.poll(0)
 
     def send(self, topic: str, event: Event) -> None:
         """Send an event now."""
@@ -104,7 +107,25 @@ class SteadyProducer(threading.Thread):
             self._errors.append(str(error))
 
 
-class PlainProducer(SteadyProducer):
+class AvroProducer(SteadyProducer):
+    """Writes Avro with the registered schemas. ``key_fields`` has the field of the record key, by topic."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, key_fields: Mapping[str, str], rng: random.Random) -> None:
+        super().__init__(settings, tuple(key_fields), rng)
+        self._key_fields = key_fields
+        schemas = {topic: catalog.schema_of(topic) for topic in key_fields}
+        with Registry(settings.registry) as registry:
+            self._ids = {t: registry.schema_id(f"{self._kafka.topic(t)}-value", s) for t, s in schemas.items()}
+        self._schemas = {topic: fastavro.parse_schema(dict(schema)) for topic, schema in schemas.items()}
+
+    def encode(self, topic: str, event: Event) -> tuple[str, bytes | None, bytes]:
+        value = io.BytesIO()
+        value.write(b"\0" + self._ids[topic].to_bytes(4, "big"))
+        fastavro.schemaless_writer(value, self._schemas[topic], event)
+        return self._kafka.topic(topic), event[self._key_fields[topic]].encode(), value.getvalue()
+
+
+class PlainProducer(AvroProducer):
     """Sends live events of some of `TOPICS` as Avro, and their planned history once ``with_history`` is set.
 
     ``unreliable_share`` of the live events are late, and as many are repeated. Unless ``authors_take_turns``, all authors
@@ -112,10 +133,7 @@ class PlainProducer(SteadyProducer):
     """
 
     def __init__(self, settings: Settings, catalog: Catalog, topics: Sequence[str], rng: random.Random) -> None:
-        super().__init__(settings, topics, rng)
-        self._schemas = {topic: catalog.schema_of(topic) for topic in topics}
-        with Registry(settings.registry) as registry:
-            self._ids = {t: registry.schema_id(f"{self._kafka.topic(t)}-value", s) for t, s in self._schemas.items()}
+        super().__init__(settings, catalog, {topic: TOPICS[topic][0] for topic in topics}, rng)
         self._history: list[tuple[str, Event]] = []
         self._history_per_step = self._history_due = 0.0
         self.with_history = threading.Event()
@@ -150,12 +168,6 @@ class PlainProducer(SteadyProducer):
         while self._history and self._history_due >= 1:
             self.send(*self._history.pop())
             self._history_due -= 1
-
-    def encode(self, topic: str, event: Event) -> tuple[str, bytes | None, bytes]:
-        value = io.BytesIO()
-        value.write(b"\0" + self._ids[topic].to_bytes(4, "big"))
-        fastavro.schemaless_writer(value, self._schemas[topic], event)
-        return self._kafka.topic(topic), event[TOPICS[topic][0]].encode(), value.getvalue()
 
     def _draw_past(self, count: int, hours: int) -> list[tuple[str, Event]]:
         now = time.time_ns() // 1_000_000

@@ -111,14 +111,14 @@ def _endurance(run: dict[str, Any]) -> str:
     # A fault is noted as "time action target".
     actions = Counter(" ".join(fault.split()[1:3]).rstrip("-0123456789") for fault in run["faults"])
     facts = {
-        "under load": f"{(phases['sent'] - phases['at work']) / 60:.0f} minutes",
+        "under load": f"{(phases['sent'] - phases['at work']) / 60:.0f} minutes" if "sent" in phases else "aborted",
         "acknowledged events": f"{run['events']:,}",
         "faults": ", ".join(f"{action}: {count}" for action, count in sorted(actions.items())),
-        "runs of `fluvial apply` until the change was done": seen["runs of apply"],
+        "runs of `fluvial apply` until the change was done": seen.get("runs of apply", 0),
         "rows compared with SQL": f"{run['rows']:,}",
         "alerts compared with the tables": f"{sum(seen.get('alerts', {}).values()):,}",
         "largest process": f"{run['peak_mb']:.0f} MB",
-        "levels, in the middle and at the end": "<br>".join(seen["levels"]),
+        "levels in the middle and at the end, and peaks with their ceilings": "<br>".join(seen.get("levels", ())),
         "violations": _violations([run]),
         "run": _when_and_where(run),
     }

@@ -3,21 +3,29 @@
 import random
 import re
 import subprocess
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from fluvial.declare.durations import HOUR_MS
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.groups import GroupProgress
+from fluvial.verify.audit.ledger import read_ledger
 from support.all_tables import EXAMPLES, expected_tables
 from support.commands import environment
 from support.deployment import configured
+from support.programs import FLUVIAL
+from support.trials import rides, visits
 from support.trials.convergence import RULES, ConvergenceTrial, Size
 from support.trials.plain_producer import PlainProducer
 from support.trials.trial import START_SECONDS
 
 SHIPPED_TOPICS = ("iot.readings", "social.posts")
 OLD_EVENTS = 2_000
+# The new version reaches the offset 65,536, where it forgets the old one's visits. Its session exceeds 16,384 events.
+OLD_PINGS = 63_000
+NEW_PINGS = 21_000
 RULES_OF_0_1 = "\n".join(line for line in RULES.splitlines() if "hashtag_authors" not in line)
 
 
@@ -31,14 +39,21 @@ class UpgradeTrial(ConvergenceTrial):
         self._old_program = old_program
         self._is_version_0_1 = " 0.1." in subprocess.check_output([old_program, "--version"], text=True)
         self._old_log_lengths: dict[str, int] = {}
+        self._visits_file = self._write_declaration("visits.py", visits.DECLARATION)
+        self._pings: visits.VisitProducer
 
     def run_phases(self, stack: ExitStack) -> None:
-        """Let the old version compute rows, upgrade it, and send late events for these rows. All tables must equal SQL."""
+        """Let the old version compute rows, upgrade it, send late events for these rows, and add views. All must equal SQL."""
         self._separate(stack)
         old_traffic = self._run_old_version(stack)
         self._end_phase("old version at work")
 
-        self._declare(EXAMPLES)
+        self._declare([*EXAMPLES, self._visits_file, self._write_declaration("rides.sql", rides.TABLES)])
+        if self._is_version_0_1:  # it has no `Topic`
+            self._send_old_pings(self.settings)
+        ride_traffic = rides.RideProducer(self.settings, self.catalog, random.Random(self.rng.random()), 0.1)
+        stack.callback(ride_traffic.stopped.set)
+        ride_traffic.start()
         for names in (["sink"], self.workers, ["ticker"]):
             for name in names:
                 self.stop(name)
@@ -48,23 +63,51 @@ class UpgradeTrial(ConvergenceTrial):
         old_traffic.stop()
         producer = self._start_producer(stack)
         self._require_continued_checkpoints()
+        # So the old visits are idle, whether or not the ticker has advanced the time.
+        self._pings.send(visits.PINGS, self._pings.sent[visits.PINGS][-1] | {"event_time": int(time.time() * 1000)})
+        self._pings.send_pings(NEW_PINGS)
+        self._pings.revisit(30)
+        self._add_views()
 
+        ride_traffic.stop()
         self._finish_sending(producer)
         events = {topic: [*old_traffic.sent.get(topic, ()), *sent] for topic, sent in producer.sent.items()}
-        self._require_convergence(events, expected_tables(events))
+        events |= self._pings.sent | ride_traffic.sent
+        self._require_convergence(events, expected_tables(events) | visits.expected_visit_tables(events))
+        self._require_equal_views(events)
+        if not any(line.forgets_from for line in read_ledger(self.settings, self.catalog)):
+            self.add_violation("the new workers have forgotten no keys")
+
+    def _send_old_pings(self, settings: Settings) -> None:
+        first_ms = int(time.time() * 1000) - HOUR_MS
+        self._pings = visits.VisitProducer(settings, load_catalog(settings), random.Random(self.rng.random()), first_ms)
+        self._pings.send_pings(OLD_PINGS)
+
+    def _add_views(self) -> None:
+        """One of them reads a topic with the events of the old version's time."""
+        self._write_declaration("rides.sql", rides.TABLES + rides.VIEWS)
+        self.processes.add("apply", (FLUVIAL, "apply", "--yes"), self.commands.environment)
+        self.processes.by_name["apply"].finishes = True
+        self.processes.start("apply")
+        if not self.wait_for_exit("apply", self.size.converge_seconds):
+            self.add_violation(f"I6: `fluvial apply` has not finished: {self.processes.last_log_lines('apply')}")
+        self._end_phase("views added")
 
     def _run_old_version(self, stack: ExitStack) -> PlainProducer:
         """Its events are in order and have no duplicates, because version 0.1 neither repairs nor has identities in site_day."""
         rules = self.folder / "rules.py"
         rules.write_text(RULES_OF_0_1 if self._is_version_0_1 else RULES)
+        files = str(rules) if self._is_version_0_1 else f"{rules},{self._visits_file}"
         # The old version does not know the setting of bulk loads.
-        settings = configured(self.settings, worker={"declarations": str(rules)}, cassandra={"bulk_load": False})
+        settings = configured(self.settings, worker={"declarations": files}, cassandra={"bulk_load": False})
         # Importing this version has told numba where its own kernels are.
         variables = {name: value for name, value in environment(settings).items() if "NUMBA_CACHE" not in name}
         subprocess.run([self._old_program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)
         producer = PlainProducer(
             self.settings, load_catalog(self.settings), SHIPPED_TOPICS, random.Random(self.rng.random())
         )
+        if not self._is_version_0_1:
+            self._send_old_pings(settings)
         producer.send_past(OLD_EVENTS, self.size.hours)
         stack.callback(producer.stopped.set)
         producer.start()
@@ -80,12 +123,20 @@ class UpgradeTrial(ConvergenceTrial):
             )
 
         assert self.wait_until(has_rows_of_last_pipeline, START_SECONDS)
+
+        def has_read_pings() -> bool:
+            topics = [self.settings.kafka.topic(topic) for topic in self._pings.sent]
+            committed = sum(max(p.committed, 0) for p in progress.positions(self.settings.worker.group, topics))
+            return committed >= sum(map(len, self._pings.sent.values()))
+
+        assert self._is_version_0_1 or self.wait_until(has_read_pings, START_SECONDS)
         return producer
 
     def _require_continued_checkpoints(self) -> None:
         """The tables would also be right if the new workers started again from the first record."""
         logs = "".join((self.folder / f"{name}.log").read_text() for name in self.workers)
-        for pipeline in ("sensor_minute", "sensor_hour", "site_day", "author_sessions", "hashtag_minute"):
+        since_0_2 = () if self._is_version_0_1 else (visits.VISIT_MINUTE, visits.MACHINE_RUNS)
+        for pipeline in ("sensor_minute", "sensor_hour", "site_day", "author_sessions", "hashtag_minute", *since_0_2):
             if f": {pipeline} has no checkpoint" in logs:
                 self.add_violation(f"{pipeline} has not continued from its checkpoint")
         lacks_latest = "sensor_latest has no checkpoint" in logs

@@ -11,7 +11,14 @@ from fluvial.declare.topics import READINGS
 from fluvial.stream_apps.repair.index import MOST_SLICES, TimeIndex
 from fluvial.stream_apps.shipped import SITE_DAY
 from support.repairs import SteppedWorker
-from support.trials.levels import TIME_INDEX_BYTES, Levels, StateArray, check_duration
+from support.trials.ceilings import TIME_INDEX_BYTES, StateArray, measure_state, steady_bytes
+from support.trials.levels import Levels
+from support.trials.shop import ORDERS
+
+
+@pytest.fixture
+def levels(tmp_path):
+    return Levels(tmp_path / "samples.ndjson")
 
 
 @pytest.mark.parametrize(
@@ -23,8 +30,7 @@ from support.trials.levels import TIME_INDEX_BYTES, Levels, StateArray, check_du
     ],
     ids=["filled cache", "short peak", "leak"],
 )
-def test_only_lasting_growth_is_reported(megabytes, has_levelled_off):
-    levels = Levels()
+def test_only_lasting_growth_is_reported(megabytes, has_levelled_off, levels):
     for step in range(101):
         levels.add(step / 100, "worker", "MB of memory", megabytes(step / 100))
 
@@ -33,8 +39,7 @@ def test_only_lasting_growth_is_reported(megabytes, has_levelled_off):
 
 @pytest.mark.parametrize("start", range(0, 60, 10))
 @pytest.mark.parametrize(("leak_per_hour", "has_levelled_off"), [(0, True), (3, False)])
-def test_windows_of_an_hour_neither_look_like_a_leak_nor_hide_one(start, leak_per_hour, has_levelled_off):
-    levels = Levels()
+def test_windows_of_an_hour_neither_look_like_a_leak_nor_hide_one(start, leak_per_hour, has_levelled_off, levels):
     for minute in range(121):
         megabytes = 8 + 6 * ((start + minute) % 60 / 60) + leak_per_hour * minute / 60
         levels.add(minute / 120, "checkpoints", "MB of state", megabytes)
@@ -43,34 +48,32 @@ def test_windows_of_an_hour_neither_look_like_a_leak_nor_hide_one(start, leak_pe
 
 
 @pytest.mark.parametrize(
-    ("pipeline", "array", "bytes_per_minute", "violation"),
+    ("array", "excess"),
     [
-        ("sensor_minute", "repairs.index.slices", 2_000, None),
-        ("sensor_minute", "repairs.index.slices", 2_300, "largest time index: 105% of its ceiling"),
-        ("store_day", "windows.identities", 600 * 50, None),
-        ("store_day", "windows.identities", 600 * 55, "identities of store_day: 110% of its ceiling"),
-        ("store_day", "windows.keys", 65_536, "still growing: other state: 3.2 → 6.9 MB of state"),
-        ("sensor_hour", "windows.identities", 65_536, "still growing: other state: 3.2 → 6.9 MB of state"),
+        (StateArray("sensor_minute", "repairs.index.slices", 240_000), None),
+        (StateArray("sensor_minute", "repairs.index.slices", 276_000), "largest time index"),
+        (StateArray("store_day", "windows.identities", 50_000), None),
+        (StateArray("store_day", "windows.identities", 55_000), "identities of store_day"),
+        (StateArray("sensor_hour", "windows.identities", 5_000_000), "state of sensor_hour"),
+        (StateArray("visit_minute", "windows.keys", 0, rows=120_000), "visit_minute"),
+        (StateArray("machine_runs", "windows.events", 0, rows=72_000), "machine_runs"),
+        (StateArray("city_riders", "input.0.0", 2_000_000), "state of city_riders"),
     ],
 )
-def test_parts_that_take_longer_than_the_run_to_fill_may_grow_up_to_their_ceiling(
-    pipeline, array, bytes_per_minute, violation
-):
-    levels = Levels()
-    for minute in range(0, 121, 3):
-        ages_ms = range(0, minute * MINUTE_MS, 100)
-        levels.add_state(minute / 120, [StateArray(pipeline, array, minute * bytes_per_minute)], {"store_day": ages_ms})
+def test_one_sample_over_a_ceiling_is_reported(array, excess, levels):
+    events = {ORDERS: [{"event_time": 0}] * 1_000}
+    levels.add_usages(0.5, measure_state([array], events, now_ms=0))
+    levels.add_usages(0.6, measure_state([array._replace(bytes=0, rows=0)], events, now_ms=0))
 
-    assert list(levels.find_violations()) == ([violation] if violation else [])
+    assert [line.split(": ")[1] for line in levels.find_excesses()] == ([excess] if excess else [])
 
 
-def test_identities_stay_under_their_ceilings_for_days():
+def test_identities_stay_under_their_ceilings_for_days(levels):
     store_day = Pipeline(
         READINGS, key="sensor_id", window=Calendar("day", "Europe/Berlin"), identity="unit", table="store_day"
     )
     worker = SteppedWorker(Declaration((SITE_DAY, store_day)))
     rng = random.Random(1)
-    levels = Levels()
     for hour in range(1, 73):
         times = range((hour - 1) * HOUR_MS, hour * HOUR_MS, MINUTE_MS)
         fixed = {"sensor_id": "a", "site": "north", "metric": "m"}
@@ -83,12 +86,12 @@ def test_identities_stay_under_their_ceilings_for_days():
             for component, state in checkpoint["components"].items()
             for name, array in state["arrays"].items()
         ]
-        ages_ms = range(0, hour * HOUR_MS, MINUTE_MS)
-        levels.add_state(hour / 72, arrays, {"site_day": ages_ms, "store_day": ages_ms})
+        events = [{"event_time": time} for time in range(0, hour * HOUR_MS, MINUTE_MS)]
+        levels.add_usages(hour / 72, measure_state(arrays, {READINGS.name: events, ORDERS: events}, hour * HOUR_MS))
+        levels.add(hour / 72, "steady state", "MB of state", steady_bytes(arrays) / 2**20)
 
-    assert list(levels.find_violations()) == []
-    assert len(levels.shares_of_ceilings) == 3
-    assert min(levels.shares_of_ceilings.values()) > 0
+    assert [*levels.find_excesses(), *levels.find_growth()] == []
+    assert not list(levels.find_unmeasured(["largest time index", "identities of site_day", "identities of store_day"]))
 
 
 def test_time_index_stays_under_its_ceiling_when_it_grows_during_a_repair():
@@ -105,17 +108,8 @@ def test_time_index_stays_under_its_ceiling_when_it_grows_during_a_repair():
     assert index.slices.nbytes <= TIME_INDEX_BYTES
 
 
-def test_run_that_is_too_short_for_its_samples_is_refused():
-    check_duration(600, seconds_between_samples=90)
-    with pytest.raises(ValueError, match=r"MINUTES=2 is too short .* at least 10$"):
-        check_duration(120, seconds_between_samples=90)
-
-
-def test_period_without_samples_is_a_violation():
-    levels = Levels()
+def test_period_without_samples_is_a_violation(levels):
     levels.add(0.6, "worker", "MB of memory", 200)
 
     assert levels.describe() == []
-    assert list(levels.find_violations()) == [
-        "worker: a compared period has no sample of the MB of memory; run for longer"
-    ]
+    assert list(levels.find_growth()) == ["worker: a compared period has no sample of the MB of memory; run for longer"]
