@@ -78,7 +78,7 @@ x-fluvial: &fluvial
   environment:
     PYTHONPATH: /declarations
     FLUVIAL_WORKER__DECLARATIONS: ${DECLARATIONS:-}
-    FLUVIAL_CASSANDRA__BULK_LOAD: "true"
+    FLUVIAL_CASSANDRA__BULK_LOAD: 1
     FLUVIAL_WORKER__SHIPPED: ${SHIPPED:-auto}
     FLUVIAL_WORKER__VIEW_CACHE_DIR: views # on a disk: /tmp would count as memory
     FLUVIAL_KAFKA__BROKERS: ${KAFKA_BROKERS:-kafka-1:19092}
