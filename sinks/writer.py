@@ -42,6 +42,8 @@ YIELDING_SHARE = 16
 # It also yields for so long after they have waited. Otherwise it would fill all requests while their successors are decoded.
 YIELDING_SECONDS = 1.0
 SLOW_WRITE_SECONDS = 5.0
+# A write that takes this much longer than the fastest response has waited inside Cassandra, even if there was room for it.
+QUEUED_SECONDS = 0.1
 
 
 class Urgency(IntEnum):
@@ -168,8 +170,9 @@ class CassandraWriter:
         self._writing = 0
         # The writes that have batches left to send.
         self._sending = Counter[Urgency]()
-        # When a write has last had to wait for room.
+        # When a write has last had to wait.
         self._waited_at: dict[Urgency, float] = {}
+        self._fastest_seconds = math.inf
         self._moved = asyncio.Event()
         self._answers: deque[_Response] = deque()
         self._woken = False
@@ -229,6 +232,8 @@ class CassandraWriter:
         try:
             await self._send_all(job)
             await job.done
+            if (now := self._clock()) > job.begun + self._fastest_seconds + QUEUED_SECONDS:
+                self._waited_at[urgency] = now
             return sorted(job.refused, key=lambda e: e.row)
         finally:
             self._writing -= 1
@@ -260,7 +265,9 @@ class CassandraWriter:
         allowed = 1 if self._probing else self._limit.allowed
         room = allowed - self._in_flight
         if any(self._is_pressing(urgency) for urgency in Urgency if urgency > job.urgency):
-            room = min(room, max(allowed // YIELDING_SHARE, 1) - job.in_flight)
+            # A share of the limit could be more than all requests of the urgent rows.
+            shared_requests = min(allowed, max(self._in_flight, self._limit.start))
+            room = min(room, max(shared_requests // YIELDING_SHARE, 1) - job.in_flight)
         return max(room, 0)
 
     def _is_pressing(self, urgency: Urgency) -> bool:
@@ -325,6 +332,7 @@ class CassandraWriter:
         job.in_flight -= 1
         if error is None:
             self._limit.answered(sent_at, now, in_flight)
+            self._fastest_seconds = min(self._fastest_seconds, now - sent_at)
             self._resumed(self._breaker.succeeded(now))
             self._counts.batches += 1
             self._counts.rows += part.rows

@@ -43,6 +43,7 @@ from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.catch_up import CatchUpReader
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
 from fluvial.stream_apps.tasks.closing_ticks import SILENCE_SEARCHES, TickPublisher
+from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
 from fluvial.stream_apps.tasks.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
 from fluvial.stream_apps.tasks.lookup_marks import LookupMarker
 from fluvial.stream_apps.tasks.split_watch import FindSplitKeys, SplitWatch
@@ -56,6 +57,7 @@ from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.publisher import LINGER_MS, Delivery, Publisher, traceparents
+from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
 # `PartitionStage.process` or `PartitionStage.catch_up`.
@@ -69,13 +71,15 @@ MAX_LINGER_MS = 200
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
 FETCH_BYTES = 2 << 20
 # A change of a view waits for two fetches in each of its topics: that of the record, and that of the mark.
-LONGEST_VIEW_WAIT_MS = 250
+LONGEST_VIEW_WAIT_MS = 200
 REGISTRY_RETRY_SECONDS = 5.0
 # Part of the time for a rebalance that checkpoints may take.
 HAND_OVER_SHARE = 0.8
 # How often dirty rows are flushed; in a backlog, later records replace most of them within moments.
 FLUSH_SECONDS = 1.0
 BACKLOG_FLUSH_SECONDS = 60.0
+# The same for views, while the process has CPU time to spare. A change waits for a flush in each of the view's topics.
+VIEW_FLUSH_SECONDS = 0.1
 # A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
 BEHIND_SECONDS = 1.0
 
@@ -174,6 +178,8 @@ class Worker:
         )
         if any(plan.views for plan in plans.values()):
             self.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_VIEW_WAIT_MS)
+        self._cpu_budget = CpuBudget(clients.clock, clients.process_clock)
+        self._view_flush = Trigger(self._flush_views_early, VIEW_FLUSH_SECONDS)
         self._pacer = JoinPacer(clients.clock)
         self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch, lambda: self._pacer.waiting_in_catch_up)
         host = RepairHost(
@@ -226,6 +232,8 @@ class Worker:
             state = self._states.get(TP(batch.topic, batch.partition))
             if state is None:  # revoked meanwhile: its new owner reads it again
                 continue
+            if self._guard is not None:
+                self._guard.note_fetched(batch)
             await self._admission.admit(batch)
             if state.can_join(batch, FETCH_BYTES):
                 # One by one, small batches would take longer than the worker has, and it would stay behind.
@@ -252,6 +260,8 @@ class Worker:
                 deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
                 self._wake_corrections(state.stage)
+                if _has_live_dirty_views(state.stage):
+                    self._view_flush.fire()
         except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
             await self._give_up(state, join_batches(batches), e)
 
@@ -346,6 +356,8 @@ class Worker:
         plans = factory.plans.values()
         self.app.timer(settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
         self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self._visit_partitions, self._flush_if_due))
+        if any(plan.views for plan in plans):
+            self.app.task(self._view_flush.serve)
         if settings.silence_seconds and any(is_closed_by_ticks(plan, p) for plan in plans for p in plan.pipelines):
             close_silent_keys = partial(self._visit_partitions, self._ticks.close_silent_keys)
             self.app.timer(settings.silence_seconds / SILENCE_SEARCHES, name="fluvial.silent-keys")(close_silent_keys)
@@ -366,10 +378,25 @@ class Worker:
     async def _visit_partitions(self, visit: Callable[[PartitionState], Awaitable[None]]) -> None:
         for state in list(self._states.values()):
             if self._is_following:
-                # In a task of its own: cancelling a timer must not release the lock while a thread uses the stage.
-                await asyncio.wait([start_task(self._stop_on_error(partial(visit, state)), state.working)])
+                await asyncio.wait([self._start_visit(state, visit)])
 
-    async def _flush_if_due(self, state: PartitionState) -> None:
+    def _start_visit(
+        self, state: PartitionState, visit: Callable[[PartitionState], Awaitable[None]]
+    ) -> asyncio.Task[None]:
+        # In a task of its own: cancelling a timer must not release the lock while a thread uses the stage.
+        return start_task(self._stop_on_error(partial(visit, state)), state.working)
+
+    async def _flush_views_early(self) -> None:
+        states = [state for state in self._states.values() if _has_live_dirty_views(state.stage)]
+        if not states or not self._is_following:
+            return
+        self._view_flush.fire()  # until they are clean: an expensive view lets some flushes pass
+        if self._cpu_budget.has_spare_time():
+            await asyncio.wait(
+                [self._start_visit(state, partial(self._flush_if_due, kind=ViewStep)) for state in states]
+            )
+
+    async def _flush_if_due(self, state: PartitionState, kind: type[Step] | None = None) -> None:
         stage = state.stage
         if stage.is_backlog and self._clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
             return
@@ -378,7 +405,7 @@ class Worker:
                 return
             now = state.flushed_at = self._clients.clock()
             request = Flush(FlushReason.TIMER, now, self._clients.is_simulated)
-            output = await self._in_thread(lambda: self._encode(stage, stage.flush(request)))
+            output = await self._in_thread(lambda: self._encode(stage, stage.flush(request, kind)))
             if deliveries := await publish_output(output, await self._ensure_publisher()):
                 start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
             self._wake_corrections(stage)
@@ -532,6 +559,10 @@ class Worker:
 
     async def _in_thread(self, call: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
+
+
+def _has_live_dirty_views(stage: PartitionStage) -> bool:
+    return not stage.is_backlog and any(branch.head.dirty_since_ms is not None for branch in stage.branches)
 
 
 def _has_final_rows(output: StageOutput) -> bool:

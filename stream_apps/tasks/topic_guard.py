@@ -40,9 +40,14 @@ class TopicGuard:
         """Return whether the topics were unchanged after a batch had been published. One check covers a whole backlog."""
         return batch.next_offset <= self._confirmed_ends.get((batch.topic, batch.partition), 0)
 
+    def note_fetched(self, batch: FetchedBatch) -> None:
+        """Let every check that starts from now on cover a batch, so that the batches of one fetch share a check."""
+        place = batch.topic, batch.partition
+        self._log_ends[place] = max(batch.next_offset, batch.log_end, self._log_ends.get(place, 0))
+
     async def confirm(self, batch: FetchedBatch) -> None:
         """Check the topics, unless a check that others have started meanwhile covers the batch. Raises like `check`."""
-        self._log_ends[batch.topic, batch.partition] = max(batch.next_offset, batch.log_end)
+        self.note_fetched(batch)
         async with self._lock:
             if not self.covers(batch):
                 await self._compare()

@@ -7,7 +7,7 @@ from enum import Enum, auto
 class FlushReason(Enum):
     """What asks for the dirty rows, and so which of them are due."""
 
-    #: About once a second in a live worker: the rows that have been dirty for as long as their declaration allows.
+    #: At least once a second in a live worker: the rows that have been dirty for as long as their declaration allows.
     TIMER = auto()
     #: No further records are waiting: the rows that were left dirty because later records would have replaced them.
     END_OF_BACKLOG = auto()

@@ -488,6 +488,7 @@ class Simulation:
             read_segments=partial(self.kafka.read, SEGMENTS),
             clock=self.loop.time,
             cpu_clock=lambda: 0.0,  # computation takes no time
+            process_clock=lambda: 0.0,
             is_simulated=True,
             rng=random.Random(self.rng.random()),  # noqa: S311 -- repeatable
         )

@@ -22,6 +22,8 @@ class Clients:
     rng: random.Random = random.SystemRandom()  # noqa: RUF009 -- it has no state
     read_segments: Callable[[Mapping[int, tuple[int, int | None]]], Iterator[Any]] | None = None
     is_simulated: bool = False
+    #: The CPU seconds of all threads.
+    process_clock: Callable[[], float] = time.process_time
 
 
 DEFAULT_CLIENTS = Clients()

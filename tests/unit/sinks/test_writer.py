@@ -148,6 +148,24 @@ async def test_early_rows_keep_yielding_for_a_moment_after_final_rows_have_waite
     assert await first_burst() == 16
 
 
+@pytest.mark.parametrize(("write_seconds", "in_flight"), [((0.01, 0.2), 1), ((0.2, 0.2), 16)], ids=["busy", "distant"])
+async def test_early_rows_yield_after_final_rows_have_waited_inside_cassandra(
+    write_seconds: tuple[float, ...], in_flight: int
+) -> None:
+    now = [0.0]
+    writer = writer_on(ScriptedSession(), max_in_flight=16, clock=lambda: now[0])
+    for seconds in write_seconds:
+        final = asyncio.create_task(writer.write(batches(2)))
+        await asyncio.sleep(0)
+        now[0] += seconds
+        await final
+
+    early = asyncio.create_task(writer.try_write(batches(40), Urgency.EARLY))
+    await asyncio.sleep(0)
+    assert writer.counts.in_flight == in_flight
+    await early
+
+
 async def test_temporary_failure_is_retried_with_the_same_bytes() -> None:
     session = ScriptedSession(Unavailable("x"), OperationTimedOut(), Unavailable("x"))
     writer = writer_on(session)

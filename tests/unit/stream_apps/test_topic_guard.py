@@ -46,6 +46,19 @@ async def test_partitions_that_wait_together_share_a_request():
     assert kafka.requests == 2  # the first one had begun before the other batches were seen
 
 
+async def test_batches_of_one_fetch_share_a_request():
+    kafka = Kafka()
+    batches = [batch(1, 1, partition) for partition in range(4)]
+    for fetched in batches:
+        kafka.guard.note_fetched(fetched)
+    for fetched in batches:
+        await kafka.guard.confirm(fetched)
+    kafka.guard.note_fetched(batch(2, 2))
+
+    assert kafka.requests == 1
+    assert not kafka.guard.covers(batch(2, 2))
+
+
 @pytest.mark.parametrize(
     ("shape", "message"), [(TopicShape("second", 4), "created again"), (TopicShape("first", 8), "has 8 partitions now")]
 )

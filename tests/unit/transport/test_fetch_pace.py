@@ -24,12 +24,12 @@ class Process:
             self.pace.note_fetch(range(4))
 
 
-@pytest.mark.parametrize(("cpu_per_round", "wait_ms"), [(0.01, 100), (0.07, 280), (0.3, 500)])
-def test_wait_is_the_shortest_that_keeps_the_process_at_a_quarter_of_a_core(cpu_per_round: float, wait_ms: int) -> None:
+@pytest.mark.parametrize(("cpu_per_round", "wait_ms"), [(0.01, 100), (0.08, 200), (0.6, 500)])
+def test_wait_is_proportional_to_the_cpu_usage(cpu_per_round: float, wait_ms: int) -> None:
     process = Process()
-    process.fetch(50, 0.3)
+    process.fetch(50, 0.6)
     process.fetch(50, cpu_per_round)
-    assert process.pace.wait_ms == wait_ms
+    assert process.pace.wait_ms == pytest.approx(wait_ms, abs=1)
 
 
 def test_single_records_do_not_wait_longer_in_a_busy_process() -> None:
@@ -49,7 +49,7 @@ def test_ticks_that_pass_through_the_topics_once_a_second_do_not_wait_longer() -
 
 def test_wait_is_short_again_when_records_stop() -> None:
     process = Process()
-    process.fetch(50, 0.3)
+    process.fetch(50, 0.6)
     process.now += 2
     process.pace.note_fetch(())
     assert process.pace.wait_ms == 100
@@ -57,9 +57,9 @@ def test_wait_is_short_again_when_records_stop() -> None:
 
 def test_fetches_hardly_wait_while_any_partition_has_a_backlog() -> None:
     process = Process()
-    process.fetch(50, 0.3)
+    process.fetch(50, 0.6)
     process.pace.note_fetch(range(4), unread_offsets=1)
     process.fetch(5, 0.02)
     assert process.pace.wait_ms == 20
-    process.fetch(50, 0.3)
+    process.fetch(50, 0.6)
     assert process.pace.wait_ms == 500

@@ -1,9 +1,10 @@
-"""A bounded run goes on until its views have published all rows."""
+"""When a worker marks its views: a bounded run until all rows are published, and a live one as soon as it has time."""
 
 import asyncio
 from dataclasses import replace
 from unittest import mock
 
+import pytest
 from faust.types import TP
 
 from fluvial import Declaration
@@ -15,6 +16,7 @@ from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.clients import DEFAULT_CLIENTS
 from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.fetch import batch_of
 from fluvial.transport.messages import PlainRecord, columns_of
 from support.stages import Stages
 
@@ -29,7 +31,7 @@ def new_worker(deployment, stage):
     settings = WorkerSettings()
     partitions = dict.fromkeys([*deployment.plans, checkpoint_topic(settings.group)], 1)
     factory = StageFactory(settings, deployment.plans, {}, partitions, DeploymentRecord(0))
-    app = mock.Mock(add_async_context=mock.AsyncMock())
+    app = mock.Mock(add_async_context=mock.AsyncMock(), failure=None)
     clients = replace(DEFAULT_CLIENTS, app=mock.Mock(return_value=app), publisher=mock.Mock())
     worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices(), clients=clients)
     worker._states[TP(stage.plan.topic, stage.partition)] = PartitionState(stage, "")
@@ -48,3 +50,28 @@ def test_a_view_is_dirty_until_the_mark_of_the_timer_is_read():
 
     stage.process(columns_of("sales", 0, [PlainRecord(1, 0, mark.key, None, mark.headers)], 2))
     assert not asyncio.run(worker.mark_dirty_views())
+
+
+@pytest.mark.parametrize(
+    ("has_spare_time", "log_end", "marks"), [(True, 1, 1), (False, 1, 0), (True, 9, 0)], ids=["idle", "busy", "backlog"]
+)
+async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, log_end, marks):
+    stages = Stages(Declaration.from_sql(SQL))
+    worker = new_worker(stages.deployment, stages.new("sales"))
+    worker._cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
+    worker._view_flush = mock.Mock()
+    worker._publisher = mock.AsyncMock()
+    worker._publisher.publish_records.side_effect = lambda *_: asyncio.sleep(0)
+    event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
+    batch = batch_of(columns_of("sales", 0, [PlainRecord(0, 0, b"a", event)], 1), 0)
+    batch.log_end = log_end
+    stream = mock.MagicMock()
+    stream.__aiter__.return_value = [batch]
+
+    await worker._agent(stream)
+    await worker.finish()
+    assert worker._view_flush.fire.called == (log_end == 1)
+
+    await worker._flush_views_early()
+    await worker.finish()
+    assert worker._publisher.publish_records.await_count == marks
