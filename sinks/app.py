@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -219,8 +219,7 @@ class Sink:
 
     async def write_ahead(self, records: RecordColumns) -> None:
         """Write rows before their turn, without the app. Their turn still comes, and yields their dead letters."""
-        async for _ in self._write_slices(records, await self._in_thread(partial(slices_by_key, records))):
-            pass
+        await self._write_slices(records, await self._in_thread(partial(slices_by_key, records)))
 
     async def _agent(self, stream: Any) -> None:
         async for batch in stream:
@@ -266,12 +265,7 @@ class Sink:
         try:
             topic = self._topics[batches[0].topic]
             records, slices = await self._in_thread(partial(_read_slices, batches, topic.erased_offsets))
-            errors: list[RowError] = []
-            async for slice_errors in self._write_slices(records, slices):
-                errors += slice_errors
-                if len(slices) > 1 or self._waiting.is_waiting(topic.name):
-                    # Under overload, a partition can wait for minutes until it has had its turn and is acknowledged.
-                    self.app.advancing_topics.add(topic.name)
+            errors = await self._write_slices(records, slices)
             await self._publish_dead_letters(records, sorted(errors, key=lambda error: error.row))
             if len(records):
                 self.group_metrics.handled(topic.name, records.partition, int(records.timestamp[-1]))
@@ -289,19 +283,21 @@ class Sink:
         """Tell the watchdog: a single slice can take minutes while it yields to more urgent rows."""
         self.app.advancing_topics.update(topic for topic, plan in self._plans.items() if plan.name == table)
 
-    async def _write_slices(self, records: RecordColumns, slices: Sequence[I64]) -> AsyncIterator[list[RowError]]:
-        """Write the records. After each slice, yield the errors of those that are invalid or that Cassandra rejects."""
+    async def _write_slices(self, records: RecordColumns, slices: Sequence[I64]) -> list[RowError]:
+        """Write the records; return the errors of those that are invalid or that Cassandra rejects."""
+        errors: list[RowError] = []
         if loaded_slices := await self._try_bulk_load(records, slices):
             for prepared in loaded_slices:
                 self.writer.counts.add_bulk_loaded(prepared.rows)
-                yield await self._finish_slice(records, prepared, [])
-            return
+                errors += await self._finish_slice(records, prepared, [])
+            return errors
         # Each slice is prepared just before its write, even after a failed load: its times to live count from then.
         for rows in slices:
             prepared = await self._prepare_slice(records, rows)
             with self._trace_write(prepared.records, prepared.rows.rows):
                 rejected = await self.writer.try_write(prepared.rows, prepared.urgency)
-            yield await self._finish_slice(records, prepared, rejected)
+            errors += await self._finish_slice(records, prepared, rejected)
+        return errors
 
     async def _try_bulk_load(self, records: RecordColumns, slices: Sequence[I64]) -> list[_PreparedSlice]:
         """Store the rows of all slices as one SSTable, and return the slices; or return none."""
@@ -337,6 +333,9 @@ class Sink:
             await self._catalogue.write(prepared.new_series)
         table, ages = self._topics[records.topic].target.table.name, prepared.ages.without([e.row for e in rejected])
         self.metrics.count_written(records.topic, table, len(prepared.records), ages)
+        if len(prepared.records) < len(records) or self._waiting.is_waiting(records.topic):
+            # Under overload, a partition can wait for minutes until it has had its turn and is acknowledged.
+            self.app.advancing_topics.add(records.topic)
         return [
             replace(error, row=int(np.searchsorted(records.offset, prepared.records.offset[error.row])))
             for error in (*prepared.errors, *rejected)
