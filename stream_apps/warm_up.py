@@ -5,6 +5,7 @@ stuck with its partitions for that time.
 """
 
 import dataclasses
+import gc
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
@@ -115,6 +116,7 @@ def announced_compilation(say: Callable[[str], object]) -> Iterator[None]:
         yield
     if listener.has_started:
         compile_built_in_aggregates()
+        gc.collect()  # a service keeps all objects that exist at the end of its start
 
 
 class _FirstCompilation(Listener):  # type: ignore[misc]
