@@ -41,6 +41,11 @@ def can_forget_keys(pipeline: PlannedPipeline) -> bool:
     return not needs_last_event and (pipeline.time == "partition" or pipeline.is_repaired)
 
 
+def may_have_forgotten_keys(aggregation: Aggregation) -> bool:
+    """Return False if all keys that have had events are surely still known."""
+    return can_forget_keys(aggregation.pipeline) and aggregation.last_offset >= FORGET_EVERY_OFFSETS
+
+
 class KeyForgetting:
     """Forgets the keys of one pipeline and partition.
 

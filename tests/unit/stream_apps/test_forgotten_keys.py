@@ -298,6 +298,37 @@ def test_after_retention_only_windows_without_deleted_events_are_written(
     assert sum(row["sum"] == 2.0 for row in worker.tables()["minutes"]) == (outcome == "repaired")
 
 
+@pytest.mark.parametrize(
+    ("seconds", "outcome"),
+    [([300], "repaired"), ([190], "unrepairable"), (range(195, 400, 15), "unrepairable")],
+    ids=["a later session", "its own session", "a chain of events from its own session"],
+)
+def test_after_retention_only_sessions_without_deleted_events_are_written(seconds, outcome):
+    worker = SteppedWorker(Declaration((replace(COUNTS, window=Session(20_000)),)))
+    worker.send([reading(number, (3 + number // 4) * MINUTE_MS) for number in range(200)])
+    worker.first_offset = 20
+    worker.send([reading(3, second * 1_000, 2.0) for second in seconds])
+    worker.repair()
+    assert worker.ledger("minutes")[outcome] == len(seconds)
+    assert sum(row["sum"] > 1.0 for row in worker.tables()["minutes"]) == (outcome == "repaired")
+
+
+@pytest.mark.parametrize("time", ["key", "partition"])
+def test_a_row_keeps_the_events_of_a_forgotten_key_after_repairs_were_off(time):
+    worker = SteppedWorker(Declaration((replace(COUNTS, time=time),)))
+    worker.send([reading(number, (3 + number // 4) * MINUTE_MS) for number in range(200)])
+    without_repairs = SteppedWorker(Declaration((replace(COUNTS, time=time, late="drop"),)))
+    without_repairs.checkpoints = worker.checkpoints
+    for place in list(worker.stages):
+        worker.checkpoint(place)
+        for successor in (without_repairs, worker, worker):
+            successor.restart(place)
+            successor.checkpoint(place)
+    worker.send([reading(3, 3 * MINUTE_MS + 1, 2.0)])
+    worker.repair()
+    assert [row["sum"] for row in worker.tables()["minutes"] if row["sensor_id"] == "s3"] == [3.0]
+
+
 RULES = [
     AlertRule("high", "minutes", Threshold(above=3.5), "total", raise_after=2, clear_after=2),
     AlertRule("rising", "minutes", RateOfChange(above=0.0, within_ms=40 * HOUR_MS), "total"),

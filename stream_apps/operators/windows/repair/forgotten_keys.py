@@ -21,11 +21,11 @@ MOST_FORGOTTEN_KEYS = 1 << 18
 
 
 class ForgottenKeys:
-    """The keys that were forgotten last. All earlier ones share one time."""
+    """The keys that were forgotten last. All earlier ones share the time ``others_closed_through``."""
 
-    def __init__(self) -> None:
+    def __init__(self, others_closed_through: int = NO_TIME) -> None:
         self._keys = np.zeros(0, FORGOTTEN_KEY)
-        self._others_closed_through = NO_TIME
+        self._others_closed_through = others_closed_through
 
     def add(self, hashes: I64, closed_through: I64) -> None:
         """Add keys, and drop the earliest beyond `MOST_FORGOTTEN_KEYS`."""
@@ -47,7 +47,7 @@ class ForgottenKeys:
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return a copy of the state; nothing if no key was forgotten."""
-        if not len(self._keys):
+        if not len(self._keys) and self._others_closed_through == NO_TIME:
             return {}
         return {**store_table("keys", self._keys, buffer), "others": np.array([self._others_closed_through], np.int64)}
 

@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+import numpy as np
+
 from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import I64
 from fluvial.engine.keys import key_spans
@@ -23,7 +25,8 @@ class WindowJob(Job):
         exported: the aggregates whose states rollups merge.
         upstream_partitions: of a rekeyed topic.
         closed_through: for each entry, the time through which the windows of its key are closed.
-        first_offsets: for each entry, an offset before which the pipeline has seen no event of its windows.
+        birth_offsets: for each entry, an offset at or before the one at which its key last became known.
+        forgotten_through: for each entry, the time by which the windows of its key from before that offset had ended.
         outdated_from: for each entry, the earliest time at which any pending entry may change its key.
         live_ends: for each entry, the end of the open live sessions that its events may have started.
         enrichment: the lookups, if the pipeline has any.
@@ -35,12 +38,17 @@ class WindowJob(Job):
     exported: frozenset[str]
     upstream_partitions: int
     closed_through: I64
-    first_offsets: I64
+    birth_offsets: I64
+    forgotten_through: I64
     outdated_from: I64
     live_ends: I64
     enrichment: EnrichmentHistory | None
     baselines: Table | None
     previews: StageBatch | None
+
+    def find_first_offsets(self, positions: I64, times: I64) -> I64:
+        """Return for some entries an offset before which the pipeline has seen no event of their key from a time on."""
+        return np.where(self.forgotten_through[positions] <= times, self.birth_offsets[positions], 0)
 
     def new_selection(self) -> Selection:
         """Return a selection of the pipeline's events that keeps corrected copies, which the live one filters."""

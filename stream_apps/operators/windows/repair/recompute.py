@@ -113,7 +113,7 @@ class WindowRecomputation:
         """Aggregate the events of the entries at the positions ``unread``, each in its range of time."""
         job = self._job
         # Live windows do not see corrections, so they may have met a key later than the log has.
-        first_offset = 0 if self._pipeline.reads_rows else int(job.first_offsets[unread].min())
+        first_offset = 0 if self._pipeline.reads_rows else int(job.find_first_offsets(unread, firsts).min())
         can_be_divided = len(job.entries) > 1 or len(halve_entry(job.entries, job.pipeline.window)) > 1
         windows = _Windows(job, KeyRanges(job.entries["key"][unread], firsts, lasts), can_be_divided=can_be_divided)
         if windows.versions is not None:
@@ -136,7 +136,8 @@ class WindowRecomputation:
         )
         yield from self._reader.fill_blanks(int(starts["time"].min()))
         # What remains of the log is then shorter than the time since the baseline.
-        is_cut = self._reader.lacks_events(starts["time"], np.full(len(keys), ENDLESS), job.first_offsets[unread])
+        first_offsets = job.find_first_offsets(unread, starts["time"])
+        is_cut = self._reader.lacks_events(starts["time"], np.full(len(keys), ENDLESS), first_offsets)
         starts[is_cut] = origins_of(job.baselines, keys[is_cut])
         return starts
 
@@ -158,7 +159,8 @@ class WindowRecomputation:
         firsts = window.first_start(entries["first"])
         lasts = window.last_end(np.maximum(entries["first"], entries["last"])) - 1
         yield from self._reader.fill_blanks(int(firsts.min()))
-        is_lost = self._reader.lacks_events(firsts, lasts, self._job.first_offsets, self._complete_after(entries))
+        first_offsets = self._job.find_first_offsets(np.arange(len(entries)), firsts)
+        is_lost = self._reader.lacks_events(firsts, lasts, first_offsets, self._complete_after(entries))
         self._unrepairable.append(entries[is_lost])
         return np.flatnonzero(~is_lost)
 
@@ -187,8 +189,9 @@ class WindowRecomputation:
         window = self._pipeline.window
         entries = job.entries[unread]
         closed = job.closed_through[unread]
+        first_offsets = job.find_first_offsets(unread, reach.needed_first)
         is_lost = self._reader.lacks_events(
-            reach.needed_first, reach.needed_last, job.first_offsets[unread], self._complete_after(entries)
+            reach.needed_first, reach.needed_last, first_offsets, self._complete_after(entries)
         )
         first_start = reach.needed_first if window.is_merging else window.first_start(reach.first)
         for starts in self._ranges:

@@ -9,13 +9,14 @@ from numpy.typing import NDArray
 from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns
 from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import NO_TIME, Table
+from fluvial.engine.layout import Table
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, field_names, part_of, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
 from fluvial.plan.row_schemas import UPSTREAM_ROW
 from fluvial.stream_apps.gate import OutputGate, row_codes
 from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
+from fluvial.stream_apps.operators.windows.forgetting import may_have_forgotten_keys
 from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.operators.windows.repair import pending
 from fluvial.stream_apps.operators.windows.repair.affected_keys import find_affected_keys
@@ -203,7 +204,8 @@ class WindowRepairs(RepairQueue):
             upstream_partitions=self._upstream_partitions,
             entries=entries,
             closed_through=closed_through,
-            first_offsets=self._first_offsets(entries, key_ids),
+            birth_offsets=self._birth_offsets(key_ids),
+            forgotten_through=self._forgotten.closed_for(keys),
             index=index,
             enrichment=None if self._former_positions is None else self._former_positions.for_job(),
             outdated_from=entries["first"] if self._baselines is None else _outdated_from(keys, self._with_taken()),
@@ -276,13 +278,6 @@ class WindowRepairs(RepairQueue):
         ids[positions[positions >= 0]] = np.flatnonzero(positions >= 0)
         return ids[find(distinct, keys)]
 
-    def _first_offsets(self, entries: Table, key_ids: I64) -> I64:
-        """Return for each entry an offset before which the pipeline has seen no event of its windows."""
-        window = self._pipeline.window
-        # Only the events show where a session begins.
-        first_starts = NO_TIME if window.is_merging else window.first_start(entries["first"])
-        return np.where(self._forgotten.closed_for(entries["key"]) <= first_starts, self._birth_offsets(key_ids), 0)
-
     def _birth_offsets(self, key_ids: I64) -> I64:
         if not self._index.unread_from:
             return np.zeros_like(key_ids)
@@ -314,6 +309,8 @@ class WindowRepairs(RepairQueue):
             end = self._aggregation.last_offset + 1
             self._index.advance(end, end, is_unread=False)
             self._lacks_index = True
+            if may_have_forgotten_keys(self._aggregation):  # repairs were off, so nothing tells which ones
+                self._forgotten = ForgottenKeys(self._aggregation.windows.closed_through)
             return
         super().restore(arrays)
         self._has_waiting_entries = bool((self._entries["reach"] > -ENDLESS).any())
