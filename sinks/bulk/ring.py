@@ -61,9 +61,10 @@ def read_ring(session: Any, keyspace: str) -> Ring:
         DRIVER_ERRORS: Cassandra does not answer, or the role may not read the gossip.
     """
     node_by_id = {}
+    owner_by_token = {}
     for gossip in session.execute(prepare_cached(session, _SELECT_GOSSIP)):
         node = Node(gossip.address, gossip.port)
-        status = (gossip.status_with_port or "unknown").partition(",")[0]
+        status, _, one_token = (gossip.status_with_port or "unknown").partition(",")
         if status in _FORMER_NODE:
             continue
         if status != "NORMAL":
@@ -71,12 +72,20 @@ def read_ring(session: Any, keyspace: str) -> Ring:
         if not str(gossip.release_version).startswith(RELEASES):
             raise NotLoadedError(f"{node} runs Cassandra {gossip.release_version}")
         node_by_id[gossip.host_id] = node
+        owner_by_token[one_token] = gossip.host_id
+    # The event of a changed replication factor may still be on its way.
+    session.cluster.refresh_keyspace_metadata(keyspace, max_schema_agreement_wait=0)
     token_map = session.cluster.metadata.token_map
     if token_map is None or token_map.token_class is not Murmur3Token:
         raise NotLoadedError("the cluster does not use Murmur3Partitioner")
     hosts = set(token_map.token_to_host_owner.values())
     if {str(host.host_id) for host in hosts} != set(node_by_id) or any(host.is_up is False for host in hosts):
         raise NotLoadedError("a node is down, or has just joined or left")
+    # The driver ignores that a node has moved. Only nodes with a single token can, so one token of each shows it.
+    known_owners = {str(token.value): str(host.host_id) for token, host in token_map.token_to_host_owner.items()}
+    if not owner_by_token.items() <= known_owners.items():
+        session.cluster.refresh_nodes(force_token_rebuild=True)
+        raise NotLoadedError("a node has moved")
     replicas = tuple(
         frozenset(node_by_id[str(host.host_id)] for host in token_map.get_replicas(keyspace, token))
         for token in token_map.ring

@@ -58,6 +58,7 @@ MAX_REGULAR_COLUMNS = 63
 _OF_TABLE = "WHERE keyspace_name = ? AND table_name = ?"
 _SELECT_TABLE = f"SELECT id, default_time_to_live FROM system_schema.tables {_OF_TABLE}"  # noqa: S608 — constants
 _SELECT_COLUMNS = f"SELECT * FROM system_schema.columns {_OF_TABLE}"  # noqa: S608 — constants
+_SELECT_VIEWS = "SELECT base_table_name FROM system_schema.views WHERE keyspace_name = ?"
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +99,10 @@ def read_schema(session: Any, plan: InsertPlan) -> TableSchema:
         raise NotLoadedError("the table has changed")
     if list_names("static") or (table.default_time_to_live and not plan.expires):
         raise NotLoadedError("the table has a static column or a default time to live")
+    # For such a table, a node completes the stream while the rows are only in its memory.
+    views = session.execute(prepare_cached(session, _SELECT_VIEWS), (plan.keyspace,))
+    if any(view.base_table_name == plan.name for view in views):
+        raise NotLoadedError("the table has a materialized view of Cassandra's")
     if len(plan.clustering) > MAX_CLUSTERING_COLUMNS or len(list_names("regular")) > MAX_REGULAR_COLUMNS:
         raise NotLoadedError("the table has too many columns")
     for name, cql_type in types.items():

@@ -8,12 +8,14 @@ from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
+from cassandra.metadata import Murmur3Token
 
 from fluvial.settings import load_settings
 from fluvial.sinks.bulk import loader
 from fluvial.sinks.bulk.ring import Node, Ring, read_ring
-from fluvial.sinks.bulk.schema import NotLoadedError
+from fluvial.sinks.bulk.schema import NotLoadedError, read_schema
 from fluvial.sinks.bulk.streaming import stream_sstable
+from fluvial.sinks.rows import InsertPlan
 
 FIRST = Node("127.0.0.1", 1)
 SECOND = Node("127.0.0.2", 1)
@@ -92,6 +94,28 @@ async def test_silent_or_foreign_server_is_reported(response, timeout_seconds, r
     async with await asyncio.get_running_loop().create_server(Server, "127.0.0.1", 0) as server:
         with pytest.raises(NotLoadedError, match=reason):
             await stream_sstable(Node(*server.sockets[0].getsockname()), uuid.uuid4(), Mock(), timeout_seconds)
+
+
+def test_move_that_the_driver_has_missed_is_noticed():
+    session = Mock()
+    session.execute.return_value = [Mock(status_with_port="NORMAL,7", release_version="5.0.9", host_id="a")]
+    owners = {Murmur3Token(1): Mock(host_id="a")}
+    session.cluster.metadata.token_map = Mock(token_class=Murmur3Token, token_to_host_owner=owners)
+    with pytest.raises(NotLoadedError, match="has moved"):
+        read_ring(session, "fluvial")
+    session.cluster.refresh_nodes.assert_called_once_with(force_token_rebuild=True)
+
+
+def test_table_with_a_view_of_cassandra_gets_no_streams():
+    session = Mock()
+    session.execute.side_effect = [
+        Mock(one=lambda: Mock(default_time_to_live=0)),
+        [Mock(column_name="id", kind="partition_key", position=0, type="text")],
+        [Mock(base_table_name="sample")],
+    ]
+    plan = InsertPlan("fluvial", "sample", b"", (("id", "text"),), ("id",), (), bucket=None, expires=False)
+    with pytest.raises(NotLoadedError, match="materialized view"):
+        read_schema(session, plan)
 
 
 def test_local_cluster_does_not_enable_streams_to_another_one(tmp_path):
