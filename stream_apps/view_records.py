@@ -34,6 +34,8 @@ def encode_changes(
     records, is_deletion = changes_to_records(changes)
     values = encoder.encode(records.columns)
     fits = records.keys.length + values.length <= np.where(is_deletion, MAX_DELETION_BYTES, MAX_RECORD_BYTES)
+    if fits.all():
+        return records.keys, values, is_deletion
     too_large = np.flatnonzero(~fits & ~is_deletion)
     if not len(too_large):
         return records.keys.take(fits), values.take(fits), is_deletion[fits]
@@ -68,7 +70,8 @@ def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
         )
     cells = store_rows(layout, rows, rows[ID].to_numpy(), changes.partition)
     is_needed = ~_find_overwritten(layout, cells, is_removal)
-    cells = cells.filter(pa.array(is_needed))
+    if not is_needed.all():
+        cells = cells.filter(pa.array(is_needed))
     return cells_to_records(changes.view, cells, changes.generation, changes.offset), is_removal[is_needed]
 
 
@@ -84,6 +87,8 @@ def cells_to_records(view: PlannedView, cells: pa.Table, generation: int, offset
 
 def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> Mask:
     """Return which rows are removals whose primary key is also added."""
+    if not is_removal.any():
+        return is_removal
     ids = cells[ROW_ID].to_numpy()
     _, among_removals, among_additions = np.intersect1d(ids[is_removal], ids[~is_removal], return_indices=True)
     old = np.flatnonzero(is_removal)[among_removals]

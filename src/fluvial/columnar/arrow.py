@@ -146,8 +146,9 @@ def _gather(buffer: U8, start: I64, length: I64, offsets: np.ndarray, data: U8) 
             nulls += 1
         else:
             source = start[i]
+            # Unsigned indexes cannot count from the end, so the loop copies many bytes at a time.
             for j in range(n):
-                data[at + j] = buffer[source + j]
+                data[np.uint64(at + j)] = buffer[np.uint64(source + j)]
             at += n
         offsets[i + 1] = at
     return nulls

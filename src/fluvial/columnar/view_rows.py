@@ -17,6 +17,7 @@ from typing import Any
 import duckdb
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from fluvial.columnar.arrow import KeyTextError, arrow_type
 from fluvial.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
@@ -47,6 +48,8 @@ _NULL_KEYS = {
         for name, bits in (("tinyint", 7), ("smallint", 15), ("int", 31), ("bigint", 63))
     },
 }
+_PLAIN_TYPES = ("BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
+_DAY_MS = 86_400_000
 _threads = threading.local()
 
 
@@ -125,11 +128,39 @@ def store_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
 
 
 def _store_columns(layout: ViewLayout, values: pa.Table) -> dict[str, Any]:
-    names = values.schema.names
-    cells = _run(_write_store_query(layout, tuple(names)), values.columns)
-    return {
-        name: _as_cells(column, layout.cql_types[name]) for name, column in zip([*names, EXACT], cells, strict=True)
-    }
+    cells = {name: _store_plain_values(layout, name, values[name]) for name in values.schema.names}
+    if names := [name for name, column in cells.items() if column is None]:
+        converted = _run(_write_store_query(layout, tuple(names)), values.select(names).columns)
+        cells |= zip([*names, EXACT], converted, strict=True)
+    else:
+        cells[EXACT] = pa.repeat(ALL_EXACT, len(values))
+    return {name: _as_cells(column, layout.cql_types[name]) for name, column in cells.items()}
+
+
+def _store_plain_values(layout: ViewLayout, name: str, values: pa.ChunkedArray) -> pa.ChunkedArray | None:
+    """Return the cells of a column if each has exactly its value, as most do; None if DuckDB must convert them."""
+    sql_type = dict(layout.columns)[name]
+    cql_type = layout.cql_types[name]
+    if values.null_count and name in (*layout.key, layout.time):
+        return None
+    if sql_type == "VARCHAR" and values.type == pa.large_string():
+        return values if name not in layout.key or _are_between(pc.binary_length(values), 1, MAX_KEY_BYTES) else None
+    if cql_type == "timestamp" and pa.types.is_timestamp(values.type) and values.type.unit == "us":
+        micros = values.cast(pa.int64())
+        millis = pc.divide(micros, 1000)
+        return millis if _are_between(millis, FIRST_MS, LAST_MS) and pc.multiply(millis, 1000).equals(micros) else None
+    if cql_type in ("decimal", "varint") and pa.types.is_decimal(values.type):
+        # Arrow prints smaller fractions with an exponent, and DuckDB leaves out the zero of a type without whole digits.
+        return values if values.type.scale <= min(6, values.type.precision - 1) else None
+    if values.type != arrow_type(cql_type):
+        return None
+    if cql_type == "date":
+        return values if _are_between(values.cast(pa.int32()), FIRST_MS // _DAY_MS, LAST_MS // _DAY_MS) else None
+    return values if sql_type in _PLAIN_TYPES and cql_type != "text" else None
+
+
+def _are_between(numbers: pa.ChunkedArray, least: int, greatest: int) -> bool:
+    return all(bound is None or least <= bound <= greatest for bound in pc.min_max(numbers).as_py().values())
 
 
 @cache
@@ -177,10 +208,11 @@ def _write_restore_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
 
 def cells_to_fields(layout: ViewLayout, cells: pa.Table) -> dict[str, Column]:
     """Return the fields of some columns of the table."""
-    return {layout.fields[name]: _as_field(cells[name].combine_chunks()) for name in cells.schema.names}
+    return {layout.fields[name]: _as_field(cells[name]) for name in cells.schema.names}
 
 
-def _as_field(cells: pa.Array) -> Column:
+def _as_field(column: pa.ChunkedArray) -> Column:
+    cells = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
     kind = cells.type
     if kind in (pa.string(), pa.binary()):
         return spans_from_arrow(cells)
@@ -189,7 +221,7 @@ def _as_field(cells: pa.Array) -> Column:
         if kind.value_type == pa.float64():
             return DoubleLists(offsets, cells.flatten().to_numpy().copy())
         return StringLists(offsets, spans_from_arrow(cells.flatten()))
-    is_valid = cells.is_valid().to_numpy(zero_copy_only=False)
+    is_valid = cells.is_valid().to_numpy(zero_copy_only=False) if cells.null_count else np.ones(len(cells), np.bool_)
     if pa.types.is_floating(kind):
         return doubles(cells.to_numpy(zero_copy_only=False), is_valid)
     return longs(cells.cast(pa.int32() if kind == pa.date32() else pa.int64()).fill_null(0).to_numpy(), is_valid)

@@ -47,6 +47,21 @@ def test_values_return_exactly_from_keys_and_other_cells(sql_type: str) -> None:
     assert texts[0] == texts[1]
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("sql_type", [*VALUES, "DECIMAL(9,6)", "DECIMAL(9,8)", "DECIMAL(3,3)"])
+def test_cells_are_the_same_with_and_without_duckdb(sql_type: str, monkeypatch) -> None:
+    layout = ViewLayout("result", (("key", sql_type), ("other", sql_type)), ("key",), None, None, 0)
+    casts = [f"({value})::{sql_type}" for value in ("NULL", *VALUES.get(sql_type, (0, -0.5, 1e-6)))]
+    rows = [DATABASE.sql(f"SELECT {cast}::{carrier_type(sql_type)} AS key, key AS other") for cast in casts]
+
+    def store_each() -> str:
+        return repr([store_rows(layout, row.to_arrow_table(), np.arange(1), 0).to_pylist() for row in rows])
+
+    cells = store_each()
+    monkeypatch.setattr("fluvial.columnar.view_rows._store_plain_values", lambda *_: None)
+    assert cells == store_each()
+
+
 @pytest.mark.parametrize(
     ("select", "partition_key"),
     [
