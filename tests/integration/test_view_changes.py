@@ -105,6 +105,20 @@ def test_a_changed_view_is_rebuilt_erased_and_audited(shop):
 
 
 @pytest.mark.extended
+def test_a_view_that_an_earlier_version_has_planned_is_rebuilt(cluster_settings, tmp_path, monkeypatch):
+    with deployed_views(cluster_settings, tmp_path, sql_of(items=ITEMS)) as views:
+        shop = Shop(views)
+        shop.sell(SALES)
+        with monkeypatch.context() as earlier_version:
+            earlier_version.setattr("fluvial.plan.views.planner.summarize", lambda builder, node: node)
+            views.catch_up()
+        shop.sell([("b", "rum", 16)])
+        assert "after an upgrade" in shop.plan()["items"]["reasons"][0]
+        shop.run("apply", "--yes")
+        assert shop.rows("items") == [("rum", 18), ("tea", 5), (None, 8)]
+
+
+@pytest.mark.extended
 def test_views_are_added_changed_upstream_and_removed_while_services_run(shop):
     best = "SELECT item FROM items ORDER BY total DESC LIMIT 1"
     with shop.views.commands.started("run"):

@@ -52,6 +52,22 @@ def test_compiled_view_survives_faults(monkeypatch):
     assert any("end of all faults" in line for line in trace)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "select",
+    [
+        "SELECT site, count(DISTINCT id) AS orders FROM readings JOIN orders USING (meter) GROUP BY ALL",
+        "SELECT a.t, b.t AS other FROM readings a JOIN readings b USING (meter) "
+        "QUALIFY row_number() OVER (PARTITION BY a.site ORDER BY b.t, a.t) <= 3",
+    ],
+    ids=["distinct", "top"],
+)
+def test_incremental_steps_survive_faults(select, monkeypatch):
+    use_tiny_thresholds(monkeypatch)
+    trace = simulate(declare(select), random_records(random.Random(1), 24), seed=5)
+    assert any("end of all faults" in line for line in trace)
+
+
 @pytest.mark.parametrize("faults", [1, *(pytest.param(number, marks=pytest.mark.extended) for number in range(2, 9))])
 def test_alerts_fire_and_resolve_once(faults, monkeypatch):
     if faults % 2:  # more changes count

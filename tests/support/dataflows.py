@@ -15,6 +15,8 @@ from fluvial.plan.views.database import open_database
 from fluvial.plan.views.nodes import ID, SHUFFLE, SIGN
 from fluvial.plan.views.planner import plan_view
 from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
+from fluvial.stream_apps.operators.views.erasure import erase_rows
+from fluvial.stream_apps.operators.views.marks import ErasureMark
 from fluvial.stream_apps.operators.views.packing import open_table
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import cut_pieces
@@ -61,6 +63,8 @@ TABLES = {table.name: table for table in (READINGS, ORDERS)}
 
 # With these, some dozen rows take the paths of millions.
 TINY_THRESHOLDS = {
+    "dataflow.PASSES_PER_REFRESH": 2,
+    "joining.COALESCED_BATCHES": 2,
     "operator.REFRESH_BYTES": 800,
     "portions.ROWS_PER_REFRESH": 15,
     "portions.MOST_DIRTY_REGIONS": 10,
@@ -145,12 +149,22 @@ class Partitions:
         self.failures = []
         self._offset = 0
         places = [(place, partition) for place in view.topics for partition in range(PARTITIONS)]
-        self.flows = {place: Dataflow(view, *place, shared_workspace()) for place in places}
         self._tables = {
             (name, partition): open_table(view, name, shared_workspace(), partition)
             for name, partition in places
             if name != SHUFFLE
         }
+        self.flows = {place: self._new_flow(place) for place in places}
+
+    def _new_flow(self, place):
+        return Dataflow(self.view, *place, shared_workspace(), self._tables.get(place))
+
+    def erase(self, column, value):
+        for place, table in self._tables.items():
+            if column in table.schema.names:
+                changes = erase_rows(table, ErasureMark.of(column, [value]))
+                self.flows[place].receive(TABLE, serialize_rows(changes))
+                self.flows[place].purges.begin_at_table()
 
     def send(self, name, records):
         for partition in range(PARTITIONS) if name in self.view.tables else ():
@@ -163,7 +177,7 @@ class Partitions:
 
     def restart(self):
         for place, flow in self.flows.items():
-            self.flows[place] = Dataflow(self.view, *place, shared_workspace())
+            self.flows[place] = self._new_flow(place)
             self.flows[place].restore(flow.state())
 
     def settle(self):

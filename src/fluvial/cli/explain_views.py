@@ -3,7 +3,7 @@
 from typing import Any
 
 from fluvial.output.text_tables import aligned_lines
-from fluvial.plan.views.costs import Cost, describe_node, estimate_costs, name_strategy
+from fluvial.plan.views.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
 from fluvial.plan.views.nodes import Exchange, Recompute
 from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import WorkerSettings
@@ -28,6 +28,7 @@ def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]
                 "inputs": [numbers[one] for one in node.inputs],
                 "description": describe_node(view, node),
                 "strategy": name_strategy(node),
+                "stores": name_stored_rows(node),
                 "costs": [cost.work for cost in costs[node]],
             }
             for node, number in numbers.items()
@@ -53,10 +54,9 @@ def format_view(view: dict[str, Any]) -> list[str]:
     """Return the lines for what `describe_view` has returned."""
     primary_key = ", ".join([f"({', '.join(view['partition_key'])})", *view["clustering"]])
     stored = [f"every row of {table} ({', '.join(columns)})" for table, columns in view["stored_columns"].items()]
-    compiled = [step["step"] for step in view["steps"] if step["strategy"] == "compiled"]
-    stored += [f"the output of step {number}" for number in compiled]
-    if others := [number for number in view["stored_steps"] if number not in compiled]:
-        stored.append(f"the input and output of step {', '.join(map(str, others))}")
+    for rows in dict.fromkeys(step["stores"] for step in view["steps"] if step["stores"]):
+        numbers = [str(step["step"]) for step in view["steps"] if step["stores"] == rows]
+        stored.append(f"the {rows} of step {', '.join(numbers)}")
     facts = {
         "columns": [", ".join(view["columns"])],
         "includes": [", ".join(view["includes"])] if view["includes"] else [],

@@ -4,7 +4,7 @@ An update is the removal of the old row, with all its values, followed by the ad
 and removals alternate.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,8 +14,9 @@ import pyarrow.compute as pc
 
 from fluvial.columnar.records import I64, Mask
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN
-from fluvial.stream_apps.operators.views.hashing import mix
+from fluvial.stream_apps.operators.views.hashing import hash_contents, mix
 from fluvial.stream_apps.operators.views.kernels import Keys, sort_keys
+from fluvial.stream_apps.operators.views.pairs import ABSENT, PairIndex
 
 ADDED = 1
 REMOVED = -1
@@ -63,12 +64,16 @@ def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     """Return some rows, by their numbers or by a mask."""
     if chosen.dtype == np.bool_:
         return rows if chosen.all() else rows.filter(pa.array(chosen))
+    if len(chosen) == len(rows) and (chosen[1:] > chosen[:-1]).all():
+        return rows.combine_chunks()
     return rows.take(pa.array(chosen))
 
 
 def measure_rows(rows: pa.Table) -> int:
     """Return about how many bytes rows have. Unlike Arrow's own sizes, it follows from their values alone."""
-    return sum(_measure_values(chunk) for column in rows.columns for chunk in column.chunks)
+    variable = [column for column in rows.columns if not pa.types.is_primitive(column.type)]
+    fixed_bytes = 8 * len(rows) * int(rows.num_columns - len(variable))
+    return fixed_bytes + sum(_measure_values(chunk) for column in variable for chunk in column.chunks)
 
 
 def _measure_values(values: pa.Array) -> int:
@@ -81,6 +86,9 @@ def _measure_values(values: pa.Array) -> int:
         size += _measure_values(pa.ListArray.from_arrays(present.offsets, present.values).flatten())
     elif pa.types.is_nested(kind):
         size += _measure_values(values.flatten())
+    elif kind == pa.large_string() and len(values) and not values.null_count:
+        offsets = np.frombuffer(values.buffers()[1], np.int64, len(values) + 1, 8 * values.offset)
+        size += int(offsets[-1] - offsets[0])
     elif kind in _VARIABLE_TYPES:
         size += pc.sum(pc.binary_length(values)).as_py() or 0
     return size
@@ -106,8 +114,31 @@ def consolidate(changes: pa.Table) -> pa.Table:
     return changes if is_unchanged else take_rows(changes, order)
 
 
+def has_removals(changes: pa.Table) -> bool:
+    """Return whether any change is a removal."""
+    return bool((numbers_of(changes, SIGN) == REMOVED).any())
+
+
+def chain_changes(batches: Sequence[pa.Table]) -> pa.Table:
+    """Return the net effect of successive batches, in each of which an id has at most a removal and then an addition."""
+    batches = [batch for batch in batches if len(batch)] or batches[:1]
+    changes = pa.concat_tables(batches)
+    return consolidate(changes) if any(map(has_removals, batches[1:])) else changes
+
+
+def drop_unchanged(changes: pa.Table) -> pa.Table:
+    """Return changes without the updates that replace a row with an equal one."""
+    if not has_removals(changes):
+        return changes
+    contents = hash_contents(changes, [name for name in changes.schema.names if name != SIGN])
+    versions = PairIndex(contents, numbers_of(changes, ID)).numbers
+    return take_rows(changes, np.bincount(versions)[versions] == 1)
+
+
 def number_repetitions(groups: I64, contents: I64) -> I64:
     """Number the rows of each group from 0, in the order of the hashes of their contents."""
+    if len(PairIndex(groups, np.zeros_like(groups)).first_rows) == len(groups):
+        return np.zeros_like(groups)
     order = sort_keys((groups, contents, contents))
     places = np.arange(len(groups))
     numbers = np.empty_like(places)
@@ -129,6 +160,5 @@ def is_among(numbers: I64, others: I64) -> Mask:
     """Return which numbers are also in ``others``."""
     if not len(others):
         return np.zeros(len(numbers), np.bool_)
-    ordered = np.sort(others)
-    is_present: Mask = ordered[np.minimum(np.searchsorted(ordered, numbers), len(ordered) - 1)] == numbers
+    is_present: Mask = PairIndex(others, np.zeros_like(others)).find(numbers, np.zeros_like(numbers)) != ABSENT
     return is_present

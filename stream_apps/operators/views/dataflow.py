@@ -1,27 +1,56 @@
 """Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import pyarrow as pa
 
 from fluvial.engine.snapshots import State, part_of, with_prefix
-from fluvial.plan.views.nodes import ID, SIGN, Exchange, Fold, Map, Node, Recompute, Scan
+from fluvial.plan.views.nodes import (
+    ID,
+    SIGN,
+    Accumulate,
+    DeltaJoin,
+    Exchange,
+    Fold,
+    Leaders,
+    Map,
+    Node,
+    Recompute,
+    Scan,
+)
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.operators.views.accumulating import Accumulator
 from fluvial.stream_apps.operators.views.cache import ViewResourceError
-from fluvial.stream_apps.operators.views.changes import Failure, consolidate, measure_rows, numbers_of, with_columns
+from fluvial.stream_apps.operators.views.changes import (
+    Failure,
+    chain_changes,
+    consolidate,
+    measure_rows,
+    numbers_of,
+    with_columns,
+)
 from fluvial.stream_apps.operators.views.erasure import Purges
 from fluvial.stream_apps.operators.views.folding import Folder
 from fluvial.stream_apps.operators.views.hashing import mix
+from fluvial.stream_apps.operators.views.joining import Joiner
 from fluvial.stream_apps.operators.views.mapping import Mapper
 from fluvial.stream_apps.operators.views.packing import can_wait
 from fluvial.stream_apps.operators.views.portions import count_portion_rows
+from fluvial.stream_apps.operators.views.ranking import Ranker
 from fluvial.stream_apps.operators.views.recomputing import Recomputer
 from fluvial.stream_apps.operators.views.segments import Segment, serialize_rows
+from fluvial.stream_apps.operators.views.stateful import StatefulNode
+from fluvial.stream_apps.operators.views.summaries import Summary
+from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.stream_apps.operators.views.workspace import MEMORY_HINT, TooManyRowsError, Workspace
 
 # Where the changes of the table arrive. Those of an exchange arrive under its number.
 TABLE = -1
+# While a node is behind, a refresh runs the nodes again: at most so often, and until it has so much to publish.
+PASSES_PER_REFRESH = 8
+OUTPUT_BYTES = 8 << 20
 
 
 @dataclass(slots=True)
@@ -45,7 +74,9 @@ class Refreshed:
 class Dataflow:
     """The nodes of one place. Its output follows from the changes, and from where the refreshes are between them."""
 
-    def __init__(self, view: PlannedView, place: str, partition: int, workspace: Workspace) -> None:
+    def __init__(
+        self, view: PlannedView, place: str, partition: int, workspace: Workspace, table: StoredTable | None
+    ) -> None:
         self._view = view
         self._place = place
         self._workspace = workspace
@@ -53,23 +84,37 @@ class Dataflow:
         self._mappers = {
             number: Mapper(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
         }
-        self.recomputers = {
-            number: Folder(node, view.types, workspace, partition)
-            if isinstance(node, Fold)
-            else Recomputer(node, view.types, workspace, partition)
-            for number, node in own.items()
-            if isinstance(node, Recompute)
+        self._table = table
+        self._last_readers = {one: node for node in view.nodes for one in node.inputs}
+        self.stateful = {
+            number: self._open_node(node, partition) for number, node in own.items() if isinstance(node, Recompute)
         }
         self.purges = Purges(view, place)
         #: The changes since the last refresh, and under its number those that a multiplying `Map` has postponed.
         self.inbox: dict[int, list[Segment]] = {}
 
+    def _open_node(self, node: Recompute, partition: int) -> StatefulNode:
+        arguments = (self._view.types, self._workspace, partition)
+        match node:
+            case Fold():
+                return Folder(node, *arguments)
+            case Accumulate():
+                return Accumulator(node, *arguments)
+            case Leaders():
+                return Ranker(node, *arguments)
+            case DeltaJoin():
+                return Joiner(node, *arguments)
+        return Recomputer(node, *arguments)
+
     @property
     def is_dirty(self) -> bool:
         """Whether a refresh has anything to do."""
-        return bool(self.inbox or self.purges.pending) or any(
-            len(recomputer.dirty) for recomputer in self.recomputers.values()
-        )
+        return bool(self.inbox or self.purges.pending) or any(runner.is_dirty for runner in self.stateful.values())
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last refresh has left work that waiting would not reduce."""
+        return any(runner.is_behind() for runner in self.stateful.values())
 
     def receive(self, channel: int, changes: pa.Buffer) -> None:
         """Keep serialized changes of `TABLE` or of an exchange for the next refresh. No bytes mean a purge."""
@@ -79,27 +124,49 @@ class Dataflow:
         self.inbox.setdefault(channel, []).append(Segment(self._workspace, changes, is_brief=True))
 
     def refresh(self, *, is_backlog: bool) -> Refreshed:
-        """Run all nodes once. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
+        """Run all nodes. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
         view = self._view
         packs = self.inbox.get(TABLE) if is_backlog and view.fold_of(self._place) else None
         if packs and can_wait(pa.concat_tables(one.open() for one in packs)):
             return Refreshed()
-        arrived = {
-            channel: consolidate(pa.concat_tables(one.open(self._columns_of(channel)) for one in segments))
-            for channel, segments in self.inbox.items()
-            if channel not in self._mappers
-        }
+        arrived = {channel: self._read_inbox(channel) for channel in self.inbox if channel not in self._mappers}
         self.inbox = {channel: segments for channel, segments in self.inbox.items() if channel in self._mappers}
+        passes = [self._run_nodes(arrived, is_backlog=is_backlog)]
+        # Joined rows are larger than their records, but later nodes often reduce them again.
+        while self.is_behind and len(passes) < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES:
+            passes.append(self._run_nodes({}, is_backlog=is_backlog))
+        refreshed = Refreshed(failures=[failure for one in passes for failure in one.failures])
+        for number in sorted({number for one in passes for number in one.exchanged}):
+            if len(changes := chain_changes([one.exchanged[number] for one in passes if number in one.exchanged])):
+                refreshed.exchanged[number] = changes
+        results = [one.last_changes for one in passes if one.last_changes is not None]
+        if results and len(result := chain_changes(results)):
+            refreshed.last_changes = result
+            refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
+        refreshed.purged = self.purges.advance(self.stateful, self.inbox)
+        return refreshed
+
+    def _read_inbox(self, channel: int) -> pa.Table:
+        changes = pa.concat_tables(segment.open(self._columns_of(channel)) for segment in self.inbox[channel])
+        # These find the net effect themselves, and the order of an exchange's changes follows from the log.
+        if channel != TABLE and isinstance(self._last_readers.get(self._view.nodes[channel]), DeltaJoin | Accumulate):
+            return changes
+        return consolidate(changes)
+
+    def _run_nodes(self, arrived: dict[int, pa.Table], *, is_backlog: bool) -> Refreshed:
+        """Let each node do one portion. The outcome has neither ``result`` nor ``purged``."""
+        view = self._view
         refreshed = Refreshed()
         outputs: dict[Node, pa.Table] = {}
         for number, node in enumerate(view.nodes):
-            inputs = [outputs.pop(one, None) for one in node.inputs]
+            inputs = [outputs.get(one) for one in node.inputs]
+            outputs = {one: changes for one, changes in outputs.items() if self._last_readers[one] is not node}
             if isinstance(node, Exchange) and inputs[0] is not None:
                 refreshed.exchanged[number] = inputs[0]
             if node.traits.place != self._place:
                 continue
             if isinstance(node, Recompute):
-                changes = self.recomputers[number].refresh(inputs, refreshed.failures, is_backlog=is_backlog)
+                changes = self._refresh_node(number, inputs, refreshed.failures, is_backlog=is_backlog)
             elif isinstance(node, Exchange):
                 changes = arrived.get(number)
             elif isinstance(node, Scan) and view.fold_of(node.table):
@@ -114,11 +181,33 @@ class Dataflow:
                 changes = _unite(inputs)
             if changes is not None and len(changes):
                 outputs[node] = changes
-        if (result := outputs.get(view.nodes[-1])) is not None:
-            refreshed.last_changes = result
-            refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
-        refreshed.purged = self.purges.advance(self.recomputers, self.inbox)
+        refreshed.last_changes = outputs.get(view.nodes[-1])
         return refreshed
+
+    def _refresh_node(
+        self, number: int, inputs: list[pa.Table | None], failures: list[Failure], *, is_backlog: bool
+    ) -> pa.Table:
+        runner = self.stateful[number]
+        changes = runner.refresh(inputs, failures, is_backlog=is_backlog)
+        if isinstance(runner, Summary) and runner.needs_input:
+            parts = self._read_again(self._view.nodes[number].inputs[0])
+            if parts is not None:
+                return pa.concat_tables([changes, runner.recompute_stale(parts)])
+        return changes
+
+    def _read_again(self, node: Node) -> Iterator[pa.Table] | None:
+        """Return all rows that a node has passed on, in parts; None while a join has changes left."""
+        number = self._view.nodes.index(node)
+        if isinstance(node, Scan):
+            assert self._table is not None
+            return (_rename(rows, list(node.fields.values()), list(node.fields)) for rows in self._table.store.scan())
+        if isinstance(node, Map):
+            parts = self._read_again(node.inputs[0])
+            # Failures were reported the first time.
+            return None if parts is None else (self._mappers[number].apply(rows, []) for rows in parts)
+        joiner = self.stateful[number]
+        assert isinstance(joiner, Joiner)
+        return None if joiner.is_dirty else joiner.read_output()
 
     def _columns_of(self, channel: int) -> list[str] | None:
         """Return the names of a channel's columns; None for those of the table."""
@@ -161,8 +250,8 @@ class Dataflow:
             for channel, segments in self.inbox.items()
             for number, segment in enumerate(segments)
         }
-        for number, recomputer in self.recomputers.items():
-            state |= with_prefix(f"node{number}", recomputer.state())
+        for number, runner in self.stateful.items():
+            state |= with_prefix(f"node{number}", runner.state())
         return state | self.purges.state()
 
     def restore(self, arrays: Arrays) -> None:
@@ -172,8 +261,13 @@ class Dataflow:
             self.inbox.setdefault(channel, []).append(
                 Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"])
             )
-        for number, recomputer in self.recomputers.items():
-            recomputer.restore(part_of(f"node{number}", arrays))
+        for number, runner in self.stateful.items():
+            runner.restore(part_of(f"node{number}", arrays))
+
+
+def _measure_output(passes: list[Refreshed]) -> int:
+    outputs = [changes for one in passes for changes in (one.last_changes, *one.exchanged.values())]
+    return sum(measure_rows(changes) for changes in outputs if changes is not None)
 
 
 def _rename(changes: pa.Table, old_names: list[str], new_names: list[str]) -> pa.Table:

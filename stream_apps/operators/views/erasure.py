@@ -15,7 +15,7 @@ from fluvial.plan.views.nodes import Exchange, Node, Scan
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.marks import ErasureMark
-from fluvial.stream_apps.operators.views.recomputing import Recomputer
+from fluvial.stream_apps.operators.views.stateful import StatefulNode
 from fluvial.stream_apps.operators.views.tables import StoredTable
 
 
@@ -40,7 +40,7 @@ class Purges:
             number for number, node in enumerate(self._nodes) if isinstance(node, Scan) and node.table == self._place
         }
 
-    def advance(self, recomputers: Mapping[int, Recomputer], postponing: Container[int]) -> list[int]:
+    def advance(self, stateful: Mapping[int, StatefulNode], postponing: Container[int]) -> list[int]:
         """Compact what a refresh has left clean, and return the exchanges through which purges continue."""
         purged: set[Node] = set()
         exchanges = []
@@ -50,10 +50,10 @@ class Purges:
                     exchanges.append(number)
                 else:
                     self.pending.add(number)
-            recomputer = recomputers.get(number)
-            if number not in self.pending or number in postponing or (recomputer is not None and len(recomputer.dirty)):
+            runner = stateful.get(number)
+            if number not in self.pending or number in postponing or (runner is not None and runner.is_dirty):
                 continue
-            for store in recomputer.stores if recomputer else ():
+            for store in runner.stores if runner else ():
                 store.purge()
             self.pending.remove(number)
             purged.add(node)

@@ -7,13 +7,13 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Fold, Partial
+from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Fold
 from fluvial.stream_apps.operators.views.changes import ADDED, Failure, numbers_of, starts_of, take_rows, with_columns
 from fluvial.stream_apps.operators.views.hashing import as_array, hash_rows, positions_of
 from fluvial.stream_apps.operators.views.mapping import Mapper
 from fluvial.stream_apps.operators.views.packing import EVENT_IDS, floor_times, unpack_events
 from fluvial.stream_apps.operators.views.pairs import ABSENT, PairIndex
-from fluvial.stream_apps.operators.views.partials import fold_values
+from fluvial.stream_apps.operators.views.partials import fold_partial
 from fluvial.stream_apps.operators.views.recomputing import Recomputer
 from fluvial.stream_apps.operators.views.regions import Regions
 from fluvial.stream_apps.operators.views.workspace import Workspace
@@ -51,7 +51,7 @@ class Folder(Recomputer):
         previous = old.select(list(self._fold.partials)).take(pa.array(old_rows, mask=old_rows == ABSENT))
         events = self._read_events(take_rows(with_columns(packs, {_GROUP: group_of_pack}), is_added), failures)
         partials = {
-            column: fold_values(partial.function, as_array(previous[column]), *_select_values(events, partial))
+            column: fold_partial(partial, as_array(previous[column]), events, numbers_of(events, _GROUP))
             for column, partial in self._fold.partials.items()
         }
         new = with_columns(groups, partials)
@@ -78,14 +78,3 @@ class Folder(Recomputer):
             sources = {_GROUP: _GROUP, ID: EVENT_IDS, SIGN: SIGN, **fields}
         events = unpack_events(packs, list(sources.values())).rename_columns(list(sources))
         return events if self._mapper is None else self._mapper.apply(events, failures)
-
-
-def _select_values(events: pa.Table, partial: Partial) -> tuple[I64, pa.Array]:
-    """Return the groups and values of the events that count for a partial result."""
-    # The constant of count(*) is no column, and any column without nulls can stand for it.
-    values = events[partial.argument if partial.argument in events.schema.names else _GROUP]
-    rows = pa.table({_GROUP: events[_GROUP], "value": values})
-    if partial.condition is not None:
-        rows = rows.filter(events[partial.condition])
-    rows = rows.drop_null()
-    return numbers_of(rows, _GROUP), as_array(rows["value"])

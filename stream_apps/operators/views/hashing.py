@@ -7,9 +7,11 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.columnar.arrow_columns import spans_from_arrow
+from fluvial.columnar.columns import read_only
 from fluvial.columnar.records import I64, Spans
 from fluvial.engine.hashing import hash_spans
 from fluvial.plan.views.nodes import Access
+from fluvial.stream_apps.operators.views.kernels import mix_words
 
 # Positions are between −LAST and LAST, so that adding any distance fits an int64.
 LAST = 1 << 61
@@ -18,24 +20,26 @@ _DAY_US = 86_400_000_000
 
 
 def mix(hashes: I64, values: I64 | int) -> I64:
-    """Return hashes that also cover further values. The scrambling is the finalizer of SplitMix64."""
-    words = (
-        hashes.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15)
-        + np.asarray(values, np.int64).view(np.uint64)
-        + np.uint64(1)
-    )
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB)):
-        words ^= words >> np.uint64(shift)
-        words *= np.uint64(factor)
-    words ^= words >> np.uint64(31)
-    return words.view(np.int64)
+    """Return hashes that also cover further values."""
+    values = values if isinstance(values, np.ndarray) else np.full(len(hashes), values)
+    mixed: I64 = mix_words(*(read_only(np.ascontiguousarray(words, np.int64)) for words in (hashes, values)))
+    return mixed
 
 
 def hash_rows(rows: pa.Table, columns: Iterable[str], seed: int = 0) -> I64:
     """Return a hash of each row's values in some columns; without columns, the seed. Null equals null."""
+    return _hash_columns(rows, columns, seed, zero=0.0)
+
+
+def hash_contents(rows: pa.Table, columns: Iterable[str]) -> I64:
+    """Like `hash_rows`, but for finding changed rows: −0.0 and 0.0 are the same key, but different values."""
+    return _hash_columns(rows, columns, 0, zero=-0.0)
+
+
+def _hash_columns(rows: pa.Table, columns: Iterable[str], seed: int, zero: float) -> I64:
     hashes = np.full(len(rows), seed, np.int64)
     for column in columns if len(rows) else ():
-        hashes = mix(hashes, _hash_values(as_array(rows[column]), seed))
+        hashes = mix(hashes, _hash_values(as_array(rows[column]), seed, zero))
     return hashes
 
 
@@ -67,9 +71,10 @@ def _as_integers(values: pa.Array) -> I64:
     return np.frombuffer(values.buffers()[1] or b"", f"<i{width}", len(values), values.offset * width).astype(np.int64)
 
 
-def _as_double_bits(values: pa.Array) -> I64:
+def _as_double_bits(values: pa.Array, zero: float = 0.0) -> I64:
+    """Return the bits of numbers as doubles, with ``zero`` in the place of −0.0."""
     # In SQL, −0.0 equals 0.0, and all NaN are equal and greater than infinity.
-    doubles = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False) + 0.0
+    doubles = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False) + zero
     return np.where(np.isnan(doubles), np.nan, doubles).view(np.int64)
 
 
@@ -79,20 +84,20 @@ def _with_nulls(values: pa.Array, numbers: I64, of_null: int) -> I64:
     )
 
 
-def _hash_values(values: pa.Array, seed: int) -> I64:
+def _hash_values(values: pa.Array, seed: int, zero: float) -> I64:
     kind = values.type
     if not len(values):
         return np.zeros(0, np.int64)
     if pa.types.is_struct(kind):
         hashes = np.zeros(len(values), np.int64)
         for member in values.flatten():
-            hashes = mix(hashes, _hash_values(member, seed))
+            hashes = mix(hashes, _hash_values(member, seed, zero))
     elif pa.types.is_map(kind):
-        hashes = _hash_lists(pa.ListArray.from_arrays(values.offsets, values.values), seed)
+        hashes = _hash_lists(pa.ListArray.from_arrays(values.offsets, values.values), seed, zero)
     elif pa.types.is_nested(kind):
-        hashes = _hash_lists(values, seed)
+        hashes = _hash_lists(values, seed, zero)
     elif pa.types.is_floating(kind):
-        hashes = _as_double_bits(values)
+        hashes = _as_double_bits(values, zero)
     elif pa.types.is_boolean(kind):
         hashes = _as_integers(values.cast(pa.int8()))
     elif kind in (pa.large_string(), pa.large_binary(), pa.string(), pa.binary()):
@@ -106,9 +111,9 @@ def _hash_values(values: pa.Array, seed: int) -> I64:
     return _with_nulls(values, hashes, _NULL_HASH)
 
 
-def _hash_lists(lists: pa.Array, seed: int) -> I64:
+def _hash_lists(lists: pa.Array, seed: int, zero: float) -> I64:
     lengths = pc.list_value_length(lists).fill_null(0).to_numpy().astype(np.int64)
     ends = np.cumsum(lengths)
     places = np.arange(ends[-1]) - np.repeat(ends - lengths, lengths)
-    sums = np.append(0, np.cumsum(mix(places, _hash_values(lists.flatten(), seed))))
+    sums = np.append(0, np.cumsum(mix(places, _hash_values(lists.flatten(), seed, zero))))
     return mix(lengths, sums[ends] - sums[ends - lengths])

@@ -150,3 +150,34 @@ def distribute_rows(numbers: I64, next_places: I64) -> I64:
         order[next_places[numbers[row]]] = row
         next_places[numbers[row]] += 1
     return order
+
+
+@allocating
+def find_nth_least(numbers: I64, bounds: I64, nth: int) -> I64:
+    """Return the n-th least number between each two bounds, or the greatest if there are fewer."""
+    limits = np.empty(len(bounds) - 1, np.int64)
+    least = np.empty(min(nth, len(numbers)) + 1, np.int64)
+    for group in range(len(limits)):
+        count = 0
+        for row in range(bounds[group], bounds[group + 1]):
+            # An insertion sort, which drops what falls behind the n-th place.
+            place = count
+            while place > 0 and least[place - 1] > numbers[row]:
+                least[place] = least[place - 1]
+                place -= 1
+            least[place] = numbers[row]
+            count = min(count + 1, nth)
+        limits[group] = least[count - 1]
+    return limits
+
+
+@allocating
+def mix_words(hashes: I64, values: I64) -> I64:
+    """Return a hash of each pair. The scrambling is the finalizer of SplitMix64."""
+    mixed = np.empty(len(hashes), np.int64)
+    for row in range(len(hashes)):
+        word = np.uint64(hashes[row]) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(values[row]) + np.uint64(1)
+        word = (word ^ (word >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+        word = (word ^ (word >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+        mixed[row] = np.int64(word ^ (word >> np.uint64(31)))
+    return mixed

@@ -76,12 +76,12 @@ class ViewOperator(Operator):
         self.name = step.name
         self.fingerprint = Fingerprint(view.digest)
         self.view = view
-        self.dataflow = Dataflow(view, step.place, context.partition, workspace)
         self._context = context
         self._workspace = workspace
         self._table = None
         if step.place != SHUFFLE:
             self._table = open_table(view, step.place, workspace, context.partition)
+        self.dataflow = Dataflow(view, step.place, context.partition, workspace, self._table)
         self._receiver = Receiver()
         self._alerts = None
         if view.declared.alert and step.place == SHUFFLE:
@@ -112,7 +112,7 @@ class ViewOperator(Operator):
             raise ViewResourceError(
                 f"cannot compute view {self.name} in {place}: {error.message}", hint=error.hint
             ) from None
-        if self._is_rested and not flow.is_backlog:
+        if not flow.is_backlog and (self._is_rested or self.dataflow.is_behind):
             self._request_refresh(flow.output)
 
     def _process(self, flow: Flow) -> None:
@@ -292,13 +292,13 @@ class ViewOperator(Operator):
 
     def state_bytes(self) -> int:
         """Return the size of what every checkpoint reads. Large segments are uploaded once, and never copied."""
-        dirty_bytes = sum(3 * one.dirty.scopes.nbytes for one in self.dataflow.recomputers.values())
+        dirty_bytes = sum(one.state_bytes() for one in self.dataflow.stateful.values())
         segments = (segment for store in self._list_stores() for segment in store.segments)
         alert_bytes = self._alerts.state_bytes() if self._alerts else 0
         return dirty_bytes + alert_bytes + sum(segment.size_bytes for segment in segments if segment.is_small)
 
     def _list_stores(self) -> list[Store]:
-        stores = [store for recomputer in self.dataflow.recomputers.values() for store in recomputer.stores]
+        stores = [store for runner in self.dataflow.stateful.values() for store in runner.stores]
         return stores if self._table is None else [*stores, self._table.store]
 
     def state(self, buffer: SnapshotBuffer) -> State:

@@ -30,7 +30,7 @@ from fluvial.stream_apps.operators.views.changes import (
 from fluvial.stream_apps.operators.views.hashing import as_array, hash_rows, mix
 from fluvial.stream_apps.operators.views.pairs import ABSENT, PairIndex
 from fluvial.stream_apps.operators.views.regions import Regions
-from fluvial.stream_apps.operators.views.store import Store
+from fluvial.stream_apps.operators.views.store import MergePolicy, Store
 from fluvial.stream_apps.operators.views.tables import StoredTable
 from fluvial.stream_apps.operators.views.workspace import Workspace
 
@@ -102,7 +102,7 @@ class PackedTable(StoredTable):
             fields.append(pa.field(EVENT_IDS, pa.large_list(pa.int64())))
             self._lists.append(EVENT_IDS)
             self._folded_lists = self._lists
-        self.store = Store(workspace, pa.schema(fields), is_by_time=True, sealed_bytes=SEALED_BYTES)
+        self.store = Store(workspace, pa.schema(fields), is_by_time=True, policy=MergePolicy(sealed_bytes=SEALED_BYTES))
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
         ids = self._number_events(offsets)

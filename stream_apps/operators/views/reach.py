@@ -4,10 +4,12 @@ If output rows read one row back, as ``lag`` does, and a scope has rows at 10, 2
 dirty: the reach is mirrored. Recomputing that region reads 20…30.
 """
 
+from collections.abc import Mapping
+
 import numpy as np
 
 from fluvial.columnar.records import I64, Mask
-from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach
+from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, UNLIMITED, Access, Reach, is_time
 from fluvial.stream_apps.operators.views.changes import keys_of
 from fluvial.stream_apps.operators.views.hashing import LAST
 from fluvial.stream_apps.operators.views.regions import Regions
@@ -76,3 +78,11 @@ def _find_neighbours(
     chained = np.minimum(gaps[np.searchsorted(gaps, nearest)] - nearest + 1, counts)
     chained[np.abs(stored[nearest] - positions) > reach.gap] = 0
     return np.where(chained > 0, stored[nearest + chained - 1], positions), (chained < counts) | is_complete
+
+
+def is_near_in_time(access: Access, types: Mapping[str, str]) -> bool:
+    """Return whether reads have a known range of times."""
+    is_bounded = all(
+        reach.distance < UNLIMITED and not reach.rows and not reach.gap for reach in (access.before, access.after)
+    )
+    return is_bounded and access.position is not None and is_time(types[access.position])

@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.engine.snapshots import State, part_of, with_prefix
+from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import (
     ID,
     IDENTITY,
@@ -18,11 +18,9 @@ from fluvial.plan.views.nodes import (
     SCOPE,
     SIGN,
     UNLIMITED,
-    Access,
     Join,
     Recompute,
     Total,
-    is_time,
 )
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.cache import ViewResourceError
@@ -38,7 +36,7 @@ from fluvial.stream_apps.operators.views.changes import (
     with_columns,
     with_sign,
 )
-from fluvial.stream_apps.operators.views.hashing import hash_rows, mix, positions_of
+from fluvial.stream_apps.operators.views.hashing import hash_contents, hash_rows, mix, positions_of
 from fluvial.stream_apps.operators.views.isolation import FailureIsolator
 from fluvial.stream_apps.operators.views.portions import (
     MOST_DIRTY_REGIONS,
@@ -47,9 +45,10 @@ from fluvial.stream_apps.operators.views.portions import (
     limit_regions,
     split_region,
 )
-from fluvial.stream_apps.operators.views.reach import find_affected, find_needed
+from fluvial.stream_apps.operators.views.reach import find_affected, find_needed, is_near_in_time
 from fluvial.stream_apps.operators.views.regions import NO_REGIONS, Regions
-from fluvial.stream_apps.operators.views.store import Store
+from fluvial.stream_apps.operators.views.stateful import StatefulNode
+from fluvial.stream_apps.operators.views.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.operators.views.workspace import (
     MEMORY_HINT,
     ExpressionError,
@@ -62,10 +61,9 @@ from fluvial.stream_apps.operators.views.workspace import (
 READS_PER_CHANGE = 4
 # The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
 STATEMENTS_PER_REFRESH = 200
-_KEYS = (SCOPE, POSITION, ID, SIGN)
 
 
-class Recomputer:
+class Recomputer(StatefulNode):
     """One node in one partition.
 
     Attributes:
@@ -80,12 +78,12 @@ class Recomputer:
         self._workspace = workspace
         self._partition = partition
         self._identity = [column for column in node.select if column.startswith(IDENTITY)]
-        self._values = [column for column in node.select if column in types and column not in _KEYS]
+        self._values = [column for column in node.select if column in types and column not in KEY_COLUMNS]
         self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
         self._isolator = FailureIsolator(node, types, workspace)
-        is_by_time = all(_is_near_in_time(access, types) for access in node.accesses)
+        is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
         self.stores = [
-            Store(workspace, workspace.schema_of([*_KEYS, *columns], types), is_by_time=is_by_time)
+            Store(workspace, workspace.schema_of([*KEY_COLUMNS, *columns], types), is_by_time=is_by_time)
             for columns in (*(one.columns for one in node.inputs), self._values)
         ]
         self._output = self.stores[-1]
@@ -168,7 +166,7 @@ class Recomputer:
         needed = self._find_needed(self.dirty)
         costs = np.zeros(len(self.dirty), np.int64)
         for store, regions in zip(self.stores, needed, strict=False):
-            costs += store.count(_without_overlaps(regions))
+            costs += store.count(regions.without_overlaps())
         if is_backlog and costs.sum() > self._credit and len(self.dirty) <= MOST_DIRTY_REGIONS:
             return self._output.empty
         if isinstance(self._node, Join):  # the rows to replace may be many times those that it reads
@@ -278,44 +276,29 @@ class Recomputer:
         contents = np.zeros(0, np.int64)
         if results:
             new = pa.concat_tables(results)
-            contents = hash_rows(new, self._values)
+            contents = hash_contents(new, self._values)
             # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
             ids = hash_rows(new, (SCOPE, POSITION, *self._identity), self._partition)
             new = with_columns(new, {ID: mix(ids, number_repetitions(ids, contents))})
             new = with_sign(new, ADDED).select(self._output.schema.names)
-        return self._output.write(find_difference(old, hash_rows(old, self._values), new, contents))
+        return self._output.write(find_difference(old, hash_contents(old, self._values), new, contents))
+
+    @property
+    def is_dirty(self) -> bool:
+        return bool(len(self.dirty))
+
+    def state_bytes(self) -> int:
+        return 3 * self.dirty.scopes.nbytes
 
     def state(self) -> State:
-        """Return the state, for a checkpoint."""
-        state: State = {
+        return super().state() | {
             "dirty": self.dirty.as_array().T.copy(),
             "failed": self._failed.as_array().T.copy(),
             "progress": np.array([self._credit, self._last_scope], np.int64),
         }
-        for number, store in enumerate(self.stores):
-            state |= with_prefix(f"store{number}", store.state())
-        return state
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned."""
+        super().restore(arrays)
         self.dirty = Regions(*arrays["dirty"].T.copy())
         self._failed = Regions(*arrays["failed"].T.copy())
         self._credit, self._last_scope = arrays["progress"].tolist()
-        for number, store in enumerate(self.stores):
-            store.restore(part_of(f"store{number}", arrays))
-
-
-def _is_near_in_time(access: Access, types: Mapping[str, str]) -> bool:
-    """Return whether reads have a known range of times."""
-    is_bounded = all(
-        reach.distance < UNLIMITED and not reach.rows and not reach.gap for reach in (access.before, access.after)
-    )
-    return is_bounded and access.position is not None and is_time(types[access.position])
-
-
-def _without_overlaps(ascending: Regions) -> Regions:
-    """Let each region begin after the one before it, so that rows which several of them need count once."""
-    firsts = ascending.firsts.copy()
-    follows = 1 + np.flatnonzero(ascending.scopes[1:] == ascending.scopes[:-1])
-    firsts[follows] = np.maximum(firsts[follows], ascending.lasts[follows - 1] + 1)
-    return Regions(ascending.scopes, firsts, ascending.lasts)

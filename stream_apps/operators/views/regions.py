@@ -7,6 +7,7 @@ import numpy as np
 from fluvial.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.views.changes import starts_of
 from fluvial.stream_apps.operators.views.kernels import Keys, search_keys, sort_keys
+from fluvial.stream_apps.operators.views.pairs import PairIndex
 
 
 def first_keys(scopes: I64, positions: I64) -> Keys:
@@ -27,6 +28,12 @@ class Regions:
         """Return the distinct positions of sorted keys."""
         scopes, positions, _ = keys
         return cls(scopes, positions, positions)[starts_of(scopes, positions)]
+
+    @classmethod
+    def of_rows(cls, scopes: I64, positions: I64) -> "Regions":
+        """Return the distinct positions of rows in any order, `merged`."""
+        rows = PairIndex(scopes, positions).first_rows
+        return cls(scopes, positions, positions)[rows[sort_keys((scopes[rows], positions[rows], rows))]]
 
     def __len__(self) -> int:
         return len(self.scopes)
@@ -53,6 +60,13 @@ class Regions:
         is_start = starts_of(scopes)
         is_start[1:] |= firsts[1:] > lasts[:-1]
         return Regions(scopes[is_start], firsts[is_start], lasts[np.roll(is_start, -1)])
+
+    def without_overlaps(self) -> "Regions":
+        """Let each of ascending regions begin after the one before it, so that rows which several of them have count once."""
+        firsts = self.firsts.copy()
+        follows = 1 + np.flatnonzero(self.scopes[1:] == self.scopes[:-1])
+        firsts[follows] = np.maximum(firsts[follows], self.lasts[follows - 1] + 1)
+        return Regions(self.scopes, firsts, self.lasts)
 
     def locate(self, keys: Keys) -> tuple[I64, I64]:
         """Return where each region begins and ends among sorted keys."""

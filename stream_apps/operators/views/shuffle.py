@@ -14,7 +14,6 @@ from fluvial.columnar.records import I64, EventColumns
 from fluvial.engine.snapshots import State, part_of
 from fluvial.plan.views.nodes import ID, SIGN, Exchange
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.operators.views.changes import take_rows
 from fluvial.stream_apps.operators.views.hashing import hash_rows
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 
@@ -41,7 +40,7 @@ def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterat
     for partition in np.flatnonzero(np.bincount(targets)).tolist():
         numbers = np.flatnonzero(targets == partition)
         for first in range(0, len(numbers), ROWS_PER_STREAM):
-            stream = serialize_rows(take_rows(changes, numbers[first : first + ROWS_PER_STREAM])).to_pybytes()
+            stream = serialize_rows(changes.take(numbers[first : first + ROWS_PER_STREAM])).to_pybytes()
             for begin in range(0, len(stream), PIECE_BYTES):
                 yield Piece(partition, stream[begin : begin + PIECE_BYTES], begin + PIECE_BYTES >= len(stream))
 

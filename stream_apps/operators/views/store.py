@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from fluvial.columnar.records import I64
 from fluvial.engine.snapshots import State
-from fluvial.plan.views.nodes import SIGN
+from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,
@@ -24,14 +24,17 @@ from fluvial.stream_apps.operators.views.changes import (
     take_rows,
 )
 from fluvial.stream_apps.operators.views.regions import Regions
-from fluvial.stream_apps.operators.views.runs import KeyRange, Page, Run, divide_keys, find_slots, merge_range
+from fluvial.stream_apps.operators.views.runs import Key, KeyRange, Page, Run, divide_keys, find_slots, merge_range
 from fluvial.stream_apps.operators.views.segments import Segment, serialize_rows
 from fluvial.stream_apps.operators.views.workspace import Workspace
 
+# Every stored row begins with these.
+KEY_COLUMNS = (SCOPE, POSITION, ID, SIGN)
 SEGMENT_BYTES = 8 << 20
 # A run is merged with the newer ones when these have so many times its rows, or when all are small.
 MERGE_FACTOR = 3
 SMALL_ROWS = 1_000
+LARGE_BYTES = 1 << 20
 # A run of this size is left as it is if positions are times, unless a tenth of it are removals.
 SEALED_ROWS = 32_000
 # All runs are merged when this share of their rows are removals.
@@ -39,6 +42,28 @@ MOST_REMOVED_SHARE = 0.3
 # One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
 MERGE_STEP_BYTES = 128 << 20
 _LEAST_ID = -(1 << 63)
+
+
+@dataclass(frozen=True, slots=True)
+class MergePolicy:
+    """Weighs copying runs against searching more of them.
+
+    Attributes:
+        large_merge_factor: replaces `MERGE_FACTOR` for runs of `LARGE_BYTES`.
+        sealed_scale: multiplies `SEALED_ROWS`.
+        sealed_bytes: a run of this size is sealed too.
+    """
+
+    large_merge_factor: int = MERGE_FACTOR
+    sealed_scale: int = 1
+    sealed_bytes: float = np.inf
+
+
+_BALANCED = MergePolicy()
+# Whole events are expensive to copy.
+WIDE_ROWS = MergePolicy(large_merge_factor=24)
+# All groups of a long window have one position, so each change would search all of its sealed runs.
+FREQUENT_LOOKUPS = MergePolicy(sealed_scale=16)
 
 
 @dataclass(slots=True)
@@ -56,13 +81,13 @@ class Store:
     """Not thread-safe. Which runs it has follows from the sequence of writes alone."""
 
     def __init__(
-        self, workspace: Workspace, schema: pa.Schema, *, is_by_time: bool, sealed_bytes: float = np.inf
+        self, workspace: Workspace, schema: pa.Schema, *, is_by_time: bool, policy: MergePolicy = _BALANCED
     ) -> None:
         self.schema = schema
         self.empty = schema.empty_table()
         self._workspace = workspace
         self._is_by_time = is_by_time
-        self._sealed_bytes = sealed_bytes
+        self._policy = policy
         self._runs: list[Run] = []
         self._long_merge: _Merge | None = None
 
@@ -143,6 +168,16 @@ class Store:
                 yield rest[:part_rows].combine_chunks()
                 rest = rest[part_rows:]
         yield rest.combine_chunks()
+
+    def read_page(self, region: Regions, start: Key, count: int) -> tuple[pa.Table, Key]:
+        """Return so many rows of a single region from a key on, and the key of the next. An empty key is either end."""
+        [[scope], [first], [last]] = region.as_array().tolist()
+        rows = self.empty
+        for part in self.scan((start or (scope, first, _LEAST_ID), (scope, last + 1, _LEAST_ID))):
+            rows = pa.concat_tables([rows, part])
+            if len(rows) > count:
+                return rows[:count].combine_chunks(), tuple(int(numbers[count]) for numbers in keys_of(rows))
+        return rows.combine_chunks(), ()
 
     def compact(self) -> None:
         """Merge all runs, so that no segment has a removed row."""
@@ -234,10 +269,13 @@ class Store:
         newer_rows = 0
         for number in reversed(range(oldest, len(runs))):
             run = runs[number]
-            is_large = run.rows >= SEALED_ROWS or run.value_bytes >= self._sealed_bytes
+            is_large = (
+                run.rows >= self._policy.sealed_scale * SEALED_ROWS or run.value_bytes >= self._policy.sealed_bytes
+            )
             if self._is_by_time and is_large and 10 * run.removals < run.rows:
                 break
-            if MERGE_FACTOR * run.rows <= newer_rows or run.rows + newer_rows <= SMALL_ROWS:
+            factor = self._policy.large_merge_factor if run.value_bytes >= LARGE_BYTES else MERGE_FACTOR
+            if factor * run.rows <= newer_rows or run.rows + newer_rows <= SMALL_ROWS:
                 first = number
             newer_rows += run.rows
         return first

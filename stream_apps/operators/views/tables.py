@@ -26,9 +26,11 @@ from fluvial.stream_apps.operators.views.changes import (
 from fluvial.stream_apps.operators.views.hashing import hash_rows, positions_of
 from fluvial.stream_apps.operators.views.kernels import sort_keys
 from fluvial.stream_apps.operators.views.regions import Regions
-from fluvial.stream_apps.operators.views.store import Store
+from fluvial.stream_apps.operators.views.store import MergePolicy, Store
 from fluvial.stream_apps.operators.views.workspace import Workspace
 
+# Events that are never looked up are only merged in order to have fewer files.
+SEALED_BYTES = 512 << 10
 _PARTITION_BITS = 16
 _KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
 
@@ -60,7 +62,9 @@ class StoredTable:
             types[SKIPS_TOMBSTONE] = "BOOLEAN"
         # Events without an identity are never looked up.
         is_by_time = not table.primary_key and (not table.identity or table.time in table.identity)
-        self.store = Store(workspace, workspace.schema_of([*_KEY_TYPES, *fields], types), is_by_time=is_by_time)
+        policy = MergePolicy(sealed_bytes=np.inf if table.identity else SEALED_BYTES)
+        schema = workspace.schema_of([*_KEY_TYPES, *fields], types)
+        self.store = Store(workspace, schema, is_by_time=is_by_time, policy=policy)
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
         """Store the next records, and return the changes. Their net effect does not depend on how the log is cut."""
@@ -91,6 +95,10 @@ class StoredTable:
     def _drop_repetitions(self, events: pa.Table) -> pa.Table:
         table = self.declared
         ids = numbers_of(events, ID)
+        if not table.identity:
+            events = with_columns(events, dict.fromkeys((SCOPE, POSITION), np.zeros_like(ids)))
+            self.store.write(events)
+            return events
         identities, has_identity = self._choose_identities(events)
         names = [name for name in table.identity_columns if name != table.time]
         scopes = np.where(has_identity, hash_rows(identities, names), ids)
@@ -100,11 +108,10 @@ class StoredTable:
             positions = hash_rows(identities, names, seed=1) >> 3
         events = with_columns(events, {SCOPE: scopes, POSITION: positions})
         order = sort_keys((scopes, positions, ids))
-        if table.identity:
-            order = order[starts_of(scopes[order], positions[order])]
-            regions = Regions(scopes[order], positions[order], positions[order])
-            begins, ends = regions.locate(keys_of(self.store.read(regions, list(_KEY_TYPES))))
-            order = order[begins == ends]
+        order = order[starts_of(scopes[order], positions[order])]
+        regions = Regions(scopes[order], positions[order], positions[order])
+        begins, ends = regions.locate(keys_of(self.store.read(regions, list(_KEY_TYPES))))
+        order = order[begins == ends]
         self.store.write(take_rows(events, order))
         is_new = np.zeros(len(events), np.bool_)
         is_new[order] = True

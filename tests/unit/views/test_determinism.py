@@ -18,6 +18,10 @@ UNDERDETERMINED = """
 SELECT meter, sum(weight / 3) AS total, sum(previous) AS previous
 FROM (SELECT *, lag(id) OVER (PARTITION BY meter ORDER BY amount) AS previous FROM orders) GROUP BY meter
 """
+INCREMENTAL = """
+SELECT site, sum(a.power / 3) AS total, count(DISTINCT b.n) AS different
+FROM readings a JOIN (FROM readings QUALIFY row_number() OVER (PARTITION BY site ORDER BY n) <= 3) b USING (site) GROUP BY ALL
+"""
 
 
 def replay(worker, deployment, place, cuts):
@@ -27,6 +31,7 @@ def replay(worker, deployment, place, cuts):
     stage = worker._new_stage(*place)
     for begin, end in pairwise([0, *cuts, len(log)]):
         output = stage.process(columns_of(*place, log[begin:end], end))
+        output.marks.clear()  # when a worker asks for a refresh is its own choice; the log decides where it happens
         for part in encode_output(output, stage.plan, deployment.writers, dict.fromkeys(deployment.plans, PARTITIONS)):
             published.setdefault(part.topic, []).extend(
                 part.values.tolist() if isinstance(part, EncodedColumns) else part.records
@@ -37,11 +42,11 @@ def replay(worker, deployment, place, cuts):
     return published, stage.ledger()
 
 
-@pytest.mark.parametrize("seed", split_seeds(range(8), default=1, unit=0))
+@pytest.mark.parametrize("seed", split_seeds(range(9), default=1, unit=0))
 def test_output_is_independent_of_batches_and_restores(seed, monkeypatch):
     use_tiny_thresholds(monkeypatch)
     rng = random.Random(seed)
-    select, earlier = draw_view(100 + seed, depth=1) if seed else (UNDERDETERMINED, {})
+    select, earlier = {0: (UNDERDETERMINED, {}), 8: (INCREMENTAL, {})}.get(seed) or draw_view(100 + seed, depth=1)
     deployment = Deployment(Catalog([declare(select, **earlier)]))
     worker = MemoryWorker(deployment)
     events, _ = deployment.read_inputs(random_records(rng, 45))

@@ -73,6 +73,12 @@ def start(select: str, without: str = "") -> Worker:
     [
         "SELECT page, pages.person, max(visits.person), count(*) FROM visits LEFT JOIN pages USING (page) GROUP BY ALL",
         "SELECT person, date_trunc('hour', event_time) AS hour, count(page) FROM visits GROUP BY ALL",
+        pytest.param("SELECT count(DISTINCT person), max(person) FROM visits", marks=pytest.mark.extended),
+        pytest.param(
+            "SELECT a.person, page FROM visits a JOIN visits b USING (page) "
+            "QUALIFY row_number() OVER (PARTITION BY page ORDER BY a.person DESC) = 1",
+            marks=pytest.mark.extended,
+        ),
         pytest.param("SELECT max(person), count(*) FROM visits", marks=pytest.mark.slow),
         pytest.param(
             "SELECT person, lag(person) OVER (PARTITION BY page ORDER BY person DESC) FROM visits",

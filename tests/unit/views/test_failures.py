@@ -22,6 +22,16 @@ CASES = {
         f"SELECT t, id FROM orders o LEFT JOIN readings r ON try({PAIR})",
         "bad",
     ),
+    "inner join condition": (
+        f"SELECT t, id FROM orders o JOIN readings r ON {PAIR}",
+        f"SELECT t, id FROM orders o JOIN readings r ON try({PAIR})",
+        "bad",
+    ),
+    "call of error in a join": (
+        "SELECT t, id FROM readings r JOIN orders o ON o.meter = r.meter AND if(site = 'bad', error(id::TEXT), id > 3)",
+        "SELECT t, id FROM readings r JOIN orders o ON o.meter = r.meter AND site <> 'bad' AND id > 3",
+        "bad",
+    ),
     "merged regions": (
         f"SELECT t FROM readings r WHERE EXISTS (FROM orders o WHERE {PAIR})",
         f"SELECT t FROM readings r WHERE EXISTS (FROM orders o WHERE try({PAIR}))",

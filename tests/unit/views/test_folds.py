@@ -79,7 +79,7 @@ def draw_log(rng):
 def run_log(view, events, cuts, erased_at=None):
     """Return the outcomes of a refresh after each 100 events and at the end. All state is restored after each batch."""
     table = open_table(view, "r", shared_workspace(), 0)
-    flow = Dataflow(view, "r", 0, shared_workspace())
+    flow = Dataflow(view, "r", 0, shared_workspace(), table)
     outcomes = []
     for begin, end in pairwise(sorted({*cuts, *range(0, len(events), 100), len(events)})):
         changes = table.apply(pa.Table.from_pylist(events[begin:end], table.schema), np.arange(begin, end))
@@ -90,7 +90,7 @@ def run_log(view, events, cuts, erased_at=None):
             outcomes.append(flow.refresh(is_backlog=end not in (100, erased_at)))
         table.store.restore(table.store.state())
         state = flow.state()
-        flow = Dataflow(view, "r", 0, shared_workspace())
+        flow = Dataflow(view, "r", 0, shared_workspace(), table)
         flow.restore(state)
     return [*outcomes, flow.refresh(is_backlog=False)]
 

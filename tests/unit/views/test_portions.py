@@ -45,6 +45,8 @@ def measure_change(monkeypatch, select, history, change):
     [
         (JOIN, ("readings", READINGS), ("orders", ORDERS[:1])),
         (JOIN, ("readings", READINGS[:15]), ("orders", ORDERS[:15])),
+        (JOIN.replace("LEFT", "INNER"), ("readings", READINGS), ("orders", ORDERS[:1])),
+        (JOIN.replace("LEFT", "INNER"), ("readings", READINGS[:15]), ("orders", ORDERS[:15])),
         (
             "SELECT meter, max(weight) AS most, sum(weight) AS total FROM orders GROUP BY ALL",
             ("orders", ORDERS),
@@ -52,7 +54,7 @@ def measure_change(monkeypatch, select, history, change):
         ),
         ("SELECT id, unnest(range(15)) AS copy FROM orders", ("orders", ORDERS[:1]), ("orders", ORDERS[:20])),
     ],
-    ids=["many matches", "many to many", "stale total", "unnest"],
+    ids=["many matches", "many to many", "inner, many matches", "inner, many to many", "stale total", "unnest"],
 )
 def test_large_work_is_divided(monkeypatch, select, history, change):
     monkeypatch.setattr(portions, "ROWS_PER_REFRESH", PORTION)

@@ -49,6 +49,8 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     reasons = []
     if digests - {view.digest}:
         reasons = ["it replaces a pipeline"] if "window" in stored else describe_changes(stored, describe_view(view))
+    if stored and reasons == [_UNDESCRIBED]:
+        reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
     return reasons + list(_rebuild_failures(view, deployed))
 
 

@@ -16,6 +16,7 @@ from fluvial.plan.views.nodes import (
     Node,
     Scan,
     Traits,
+    Union,
     can_be_scope,
     columns_in,
     is_time,
@@ -174,6 +175,17 @@ def exchange(node: Node, key: Sequence[str]) -> Node:
     return (
         node if traits == node.traits else Exchange(inputs=(node,), columns=node.columns, traits=traits, key=tuple(key))
     )
+
+
+def unite_columns(builder: Builder, nodes: Sequence[Node]) -> Union:
+    """Return the rows of nodes that are partitioned alike, each with nulls in the columns of the others."""
+    columns = tuple(dict.fromkeys(column for node in nodes for column in node.columns))
+    traits = replace(nodes[0].traits, is_unique=False, not_null=frozenset())
+    inputs = []
+    for node in nodes:
+        nulls = {column: f"NULL::{builder.types[column]}" for column in columns if column not in node.columns}
+        inputs.append(Map(inputs=(node,), columns=columns, traits=traits, computed=nulls))
+    return Union(inputs=tuple(inputs), columns=columns, traits=traits)
 
 
 def _is_never_null(expression: Tree, not_null: frozenset[str]) -> bool:

@@ -12,8 +12,11 @@ from fluvial.plan.views.nodes import (
     IS_STALE,
     UNLIMITED,
     Access,
+    Accumulate,
+    DeltaJoin,
     Exchange,
     Fold,
+    Leaders,
     Map,
     Node,
     Recompute,
@@ -64,9 +67,18 @@ def name_strategy(node: Node) -> str:
     """Return how a node finds its changed rows."""
     if isinstance(node, Fold):
         return "compiled"
-    if isinstance(node, Total):
+    if isinstance(node, Total | Leaders | DeltaJoin):
         return "incremental"
     return "recomputed" if isinstance(node, Recompute) else "per batch"
+
+
+def name_stored_rows(node: Node) -> str | None:
+    """Return which of its rows a node keeps on disk."""
+    if isinstance(node, Fold | Accumulate | Leaders):
+        return "output"
+    if isinstance(node, DeltaJoin):
+        return "input"
+    return "input and output" if isinstance(node, Recompute) else None
 
 
 def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
@@ -77,6 +89,10 @@ def estimate_costs(view: PlannedView, node: Node) -> list[Cost]:
         return list(_total_costs(view, node))
     if node.kind == "merge":
         return [Cost("a change reads one partial result per partition")]
+    if node.kind == "merge panes":
+        return [Cost("a change reads the partial results of its window")]
+    if isinstance(node, Leaders):
+        return [Cost(f"a change reads the rows{_describe_scope(view, node.accesses[0])} that qualify so far")]
     if len(node.inputs) == 2 and node.kind in ("join", "subquery"):
         return [_join_cost(view, node, side) for side in (0, 1)]
     return [_scope_cost(view, node.accesses[0], node.inputs)]
@@ -86,6 +102,8 @@ def _total_costs(view: PlannedView, node: Total) -> Iterator[Cost]:
     yield Cost("a change updates one stored row")
     if isinstance(node, Fold) and view.tables[node.traits.place].identity:
         yield Cost("an event out of order is compared with up to a minute of its key's events")
+    if isinstance(node, Accumulate):
+        return
     # The conditions that `TotalPlanner` writes.
     causes = {"<= 0": "the last row with a minimum or maximum", "isfinite": "nearly all of a sum of doubles"}
     if removed := " or ".join(cause for condition, cause in causes.items() if condition in node.select[IS_STALE]):
@@ -121,7 +139,7 @@ def _join_cost(view: PlannedView, node: Recompute, side: int) -> Cost:
     change = f"a change of step {view.nodes.index(node.inputs[side]) + 1}"
     other_step = f"step {view.nodes.index(node.inputs[1 - side]) + 1}"
     same = _describe_scope(view, other)
-    is_alone = own.position == ID or _is_unique(node.inputs[side], own)
+    is_alone = isinstance(node, DeltaJoin) or own.position == ID or _is_unique(node.inputs[side], own)
     if is_alone and _is_unique(node.inputs[1 - side], other):
         return Cost(f"{change} reads one row of {other_step}")
     if _is_whole_scope(own):

@@ -63,7 +63,7 @@ def _plan_fold(total: Total, mapping: Map, scan: Scan, table: SqlTable, types: M
         return None
     if not all(can_be_scope(types[column]) and not re.search(r"FLOAT|DOUBLE|\[", types[column]) for column in keys):
         return None
-    if not all(_can_fold(partial, set(mapping.columns) - {bucket}, types) for partial in total.partials.values()):
+    if not all(can_fold(partial, set(mapping.columns) - {bucket}, types) for partial in total.partials.values()):
         return None
     width_us = _measure_bucket(mapping.computed[bucket], time, types[time])
     if width_us is None or types[bucket] != types[time] or not 0 < width_us <= _WIDEST_US:
@@ -79,7 +79,8 @@ def _plan_fold(total: Total, mapping: Map, scan: Scan, table: SqlTable, types: M
     )
 
 
-def _can_fold(partial: Partial, columns: set[str], types: Mapping[str, str]) -> bool:
+def can_fold(partial: Partial, columns: set[str], types: Mapping[str, str]) -> bool:
+    """Return whether compiled loops can compute a partial result from some columns. It cannot fail then."""
     if partial.condition is not None and (partial.condition not in columns or types[partial.condition] != "BOOLEAN"):
         return False
     if partial.argument not in columns:

@@ -20,6 +20,7 @@ from fluvial.plan.views.nodes import (
     UNLIMITED,
     WHOLE_SCOPE,
     Access,
+    DeltaJoin,
     Join,
     Node,
     Reach,
@@ -77,7 +78,11 @@ def plan_join(builder: Builder, left: Node, right: Node, kind: str, conditions: 
     select |= {column: column for column in columns}
     # An ASOF join needs its plain inequality.
     fallible = [] if kind.startswith("ASOF") else sides.others
-    return Join(
+    equalities = [condition["type"] for condition in conditions if condition not in sides.others]
+    joins_changes = kind == "INNER" and set(equalities) == {"COMPARE_EQUAL"}
+    if joins_changes:
+        joined = replace(joined, is_changing=any(one.is_changing for one in traits))
+    return (DeltaJoin if joins_changes else Join)(
         kind="join",
         join_type=kind,
         safe_condition=_print_all([condition for condition in conditions if condition not in fallible]),

@@ -225,3 +225,24 @@ class Fold(Total):
     def arguments(self) -> list[str]:
         """The columns that its partials read."""
         return sorted(columns_in(*(f"{one.argument} {one.condition}" for one in self.partials.values())))
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Accumulate(Total):
+    """A total that stores only its output. It has no statement: compiled loops compute it.
+
+    Attributes:
+        can_subtract: whether it has only counts and exact sums. If not, an erasure makes it read its input again.
+    """
+
+    can_subtract: bool
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Leaders(Recompute):
+    """A top N by rank that stores only its output. An erasure makes it read its input again."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class DeltaJoin(Join):
+    """An inner join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other."""

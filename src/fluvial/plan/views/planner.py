@@ -1,19 +1,23 @@
-"""Plans a valid view: divides its query into nodes, prunes their columns, and derives the key of its table."""
+"""Plans a valid view: divides its query into nodes, prunes and rewrites them, and derives the key of its table."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.views.alerts import plan_alert
 from fluvial.plan.views.builder import Builder
 from fluvial.plan.views.database import quote_name
+from fluvial.plan.views.distinct_counts import split_distinct_counts
 from fluvial.plan.views.folds import fold_totals
 from fluvial.plan.views.from_clause import tables_in
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import Node, Scan, is_time
+from fluvial.plan.views.panes import aggregate_panes
 from fluvial.plan.views.planned import PlannedView
 from fluvial.plan.views.pruning import prune_columns
 from fluvial.plan.views.queries import QueryPlanner, Readable
+from fluvial.plan.views.summaries import summarize
 from fluvial.plan.views.syntax import has_collation, parse_expression, parse_query, print_query
 from fluvial.plan.views.windows import plan_windows
 
@@ -45,7 +49,10 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
     time = next((name for name in times if name not in key), None)
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
     pruned = prune_columns(last, {*result.columns, *alert_columns})
-    nodes = tuple(_inputs_first(fold_totals(pruned, by_name, builder.types)))
+    root = fold_totals(pruned, by_name, builder.types)
+    for rule in (aggregate_panes, split_distinct_counts, summarize):
+        root = _rewrite_nodes(root, partial(rule, builder))
+    nodes = _list_nodes(root)
     return PlannedView(
         declared=view,
         upstream=upstream,
@@ -100,7 +107,13 @@ def _find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
     return tuple(reversed(upstream))
 
 
-def _inputs_first(node: Node) -> Iterator[Node]:
-    for one in node.inputs:
-        yield from _inputs_first(one)
-    yield node
+def _list_nodes(root: Node) -> tuple[Node, ...]:
+    """Return each node once, after its inputs. Several nodes can share an input."""
+    return (*dict.fromkeys(node for one in root.inputs for node in _list_nodes(one)), root)
+
+
+def _rewrite_nodes(root: Node, rule: Callable[[Node], Node]) -> Node:
+    rewritten: dict[Node, Node] = {}
+    for node in _list_nodes(root):
+        rewritten[node] = rule(replace(node, inputs=tuple(rewritten[one] for one in node.inputs)))
+    return rewritten[root]

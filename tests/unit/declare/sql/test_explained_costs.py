@@ -30,8 +30,10 @@ def plan(select):
         ("SELECT sum(power) OVER (PARTITION BY meter ORDER BY t) FROM r", [HISTORY]),
         ("FROM session(r, meter, t, INTERVAL 1 HOUR)", ["the length of a session"]),
         ("FROM r JOIN m USING (meter)", ["the rows of step 2 with the same meter, however old"]),
+        ("SELECT count(DISTINCT power) FROM r", []),
+        ("FROM r a JOIN r b USING (meter)", [f"the rows of step {n} with the same meter, however old" for n in (2, 1)]),
         (
-            "FROM r a JOIN r b USING (meter)",
+            "FROM r a LEFT JOIN r b USING (meter)",
             [f"the rows of {side} with the same meter, however old" for side in ("step 2", "both sides")],
         ),
         (

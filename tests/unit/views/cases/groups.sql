@@ -8,7 +8,7 @@ SELECT meter, site, grouping(site) AS g, count(*) AS c FROM readings GROUP BY RO
 SELECT DISTINCT site, tags FROM readings; -- total exchange merge
 SELECT count(*) AS c FROM readings GROUP BY meter, n; -- total
 SELECT tag, count(*) AS c FROM readings, unnest(tags) AS u(tag) GROUP BY ALL; -- total exchange merge
-SELECT meter, window_start, window_end, sum(power) AS s FROM hop(readings, t, INTERVAL 30 MINUTE, INTERVAL 10 MINUTE) GROUP BY ALL; -- total
-SELECT meter, window_start, window_end, count(*) AS c FROM session(readings, meter, t, INTERVAL 12 MINUTE) GROUP BY ALL; -- session total
+SELECT meter, window_start, window_end, sum(power) AS s FROM hop(readings, t, INTERVAL 30 MINUTE, INTERVAL 10 MINUTE) GROUP BY ALL; -- total merge
+SELECT meter, window_start, window_end, count(*) AS c FROM session(readings, meter, t, INTERVAL 12 MINUTE) GROUP BY ALL; -- total session total
 SELECT id, window_start, window_end FROM session(orders, meter, placed, gap := INTERVAL 40 MINUTE); -- exchange session
 WITH h(m, hour, s) AS (SELECT meter, date_trunc('hour', t), sum(n) FROM readings GROUP BY ALL) SELECT hour, max(s) AS s FROM h GROUP BY hour; -- total total exchange merge

@@ -8,7 +8,7 @@ SELECT n % 3 AS n, count(*) AS c FROM readings GROUP BY 1 HAVING n > 1; -- total
 SELECT date_trunc('hour', t) AS t, count(*) AS c FROM readings GROUP BY 1 ORDER BY date_trunc('hour', t) LIMIT 2; -- total exchange merge top exchange top
 SELECT sum(n) AS n, meter FROM readings GROUP BY meter QUALIFY rank() OVER (ORDER BY sum(n)) = 1; -- total exchange top
 SELECT t, row_number() OVER (PARTITION BY meter ORDER BY t) AS n FROM readings QUALIFY n = 1; -- ranking
-SELECT t, -n AS n FROM readings QUALIFY rank() OVER (ORDER BY n) = 1; -- exchange top
+SELECT t, -n AS n FROM readings QUALIFY rank() OVER (ORDER BY n) = 1; -- top exchange top
 SELECT T, LEAD(N) OVER (PARTITION BY METER ORDER BY T) AS a, "LEAD"(n, 3) OVER (PARTITION BY meter ORDER BY t) AS b FROM READINGS; -- window
 SELECT id FROM orders site WHERE EXISTS (SELECT * FROM readings WHERE n = site.id AND site = 'north'); -- exchange exchange subquery
 SELECT t FROM readings, orders site WHERE site.id = n AND site.id > 2; -- exchange exchange join

@@ -1,0 +1,15 @@
+SELECT site, count(*) AS c, count(DISTINCT n) AS d, count(DISTINCT meter) FILTER (power > 5) AS m, max(power) AS p FROM readings GROUP BY ALL; -- total exchange total exchange total total total total exchange merge
+SELECT count(DISTINCT meter) AS m, count(DISTINCT amount) FILTER (weight > 1) AS a, max(weight) AS w FROM orders; -- total exchange total exchange total total total exchange total total merge
+SELECT meter, count(DISTINCT tags) AS d FROM readings GROUP BY ALL; -- total total total merge
+SELECT count(DISTINCT site) AS d FROM readings WHERE n > 100; -- total exchange total exchange total total merge
+SELECT meter, window_end, count(*) AS c, avg(amount) AS a FROM hop(orders, placed, INTERVAL 1 HOUR, INTERVAL 20 MINUTE) GROUP BY ALL; -- total merge exchange merge
+SELECT window_start, count(n) AS c FROM hop(readings, t, INTERVAL 30 MINUTE, INTERVAL 10 MINUTE) GROUP BY ALL; -- total total exchange merge
+SELECT window_start, max(n) AS c FROM hop(readings, t, INTERVAL 25 MINUTE, INTERVAL 10 MINUTE) GROUP BY ALL; -- total exchange merge
+SELECT site, meter, window_start, window_end, avg(power) AS p, max(t) AS l FROM session(readings, site, t, INTERVAL 25 MINUTE) GROUP BY ALL; -- total exchange session merge
+SELECT window_start, count(n) AS c FROM session(readings, meter, t, INTERVAL 12 MINUTE) GROUP BY ALL; -- total session total exchange merge
+SELECT site, meter, t, rank() OVER (PARTITION BY site ORDER BY n DESC NULLS FIRST) AS r FROM readings QUALIFY r <= 3; -- top exchange top
+SELECT meter, tags, row_number() OVER (PARTITION BY meter ORDER BY site, t) AS r FROM readings QUALIFY r <= 9; -- top
+SELECT a.site, max(b.t) AS l, sum(a.power) AS p FROM readings a JOIN readings b USING (site) GROUP BY ALL; -- exchange exchange join total
+SELECT a.t, b.meter FROM readings a JOIN readings b USING (site) QUALIFY row_number() OVER (PARTITION BY a.site, a.t ORDER BY b.power, b.t) <= 2; -- exchange exchange join top
+SELECT t, id, amount FROM readings r JOIN orders o ON r.meter = o.meter AND amount < power; -- exchange exchange join
+SELECT a.id, b.amount FROM orders a JOIN orders b ON a.meter = b.meter AND b.placed BETWEEN a.placed AND a.placed + INTERVAL 1 HOUR; -- exchange exchange join
