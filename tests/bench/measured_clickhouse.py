@@ -3,8 +3,8 @@
     measured_clickhouse.py FOLDER backfill BROKERS REGISTRY TOPIC GROUP EVENTS
     measured_clickhouse.py FOLDER export
 
-Its incremental views see each block alone, and would count duplicates twice. So it stores all readings in a table that merges
-equal ones, and aggregates once at the end. ``export`` writes the tables as Parquet files for the check, and is not measured.
+Its incremental views see each block alone, and would count duplicates twice. So it stores all readings, and removes
+duplicates and aggregates once at the end. ``export`` writes the tables as Parquet files for the check, and is not measured.
 """
 
 import os
@@ -17,15 +17,16 @@ from chdb.session import Session
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
 DAY_MS = 24 * HOUR_MS
-POLL_SECONDS = 0.1
+POLL_SECONDS = 0.2
 STALL_SECONDS = 60
 PARTITIONS = 4
 
+# Sorting and merging the readings, as a ReplacingMergeTree does, takes several times as long as `MINUTES`.
 READINGS = """
     CREATE TABLE readings (
         sensor_id LowCardinality(String), metric LowCardinality(String), event_time Int64, sequence Int64, value Float64,
-        site LowCardinality(String), unit LowCardinality(Nullable(String)), copies UInt32
-    ) ENGINE = SummingMergeTree(copies) ORDER BY (sensor_id, metric, event_time, sequence, value)"""
+        site LowCardinality(String), unit LowCardinality(Nullable(String))
+    ) ENGINE = MergeTree ORDER BY tuple()"""
 # With the default interval, the last block would wait for 7.5 s.
 TOPIC = """
     CREATE TABLE topic (
@@ -35,15 +36,23 @@ TOPIC = """
         kafka_broker_list = '{brokers}', kafka_topic_list = '{topic}', kafka_group_name = '{group}',
         kafka_format = 'AvroConfluent', format_avro_schema_registry_url = '{registry}',
         kafka_num_consumers = {consumers}, kafka_thread_per_consumer = 1, kafka_max_block_size = 1048576,
-        kafka_flush_interval_ms = 500, kafka_poll_timeout_ms = 100"""
+        kafka_flush_interval_ms = 1000, kafka_poll_timeout_ms = 100"""
 INGEST = """
     CREATE MATERIALIZED VIEW ingest TO readings AS
-    SELECT sensor_id, metric, event_time, ifNull(sequence, -1) AS sequence, value, site, unit, 1 AS copies FROM topic"""
+    SELECT sensor_id, metric, event_time, ifNull(sequence, -1) AS sequence, value, site, unit FROM topic"""
 # With its default of a second, librdkafka leaves ClickHouse without records whenever its queue was full.
 CONFIGURATION = "<clickhouse><kafka><fetch_queue_backoff_ms>10</fetch_queue_backoff_ms></kafka></clickhouse>"
+# The distinct readings of each series and minute.
+MINUTES = f"""
+    CREATE TABLE minutes ENGINE = Memory AS
+    WITH arrayEnumerateUniq(groupArray(event_time), groupArray(sequence), groupArray(value)) AS copy_numbers
+    SELECT site, sensor_id, metric, unit, intDiv(event_time, {MINUTE_MS}) * {MINUTE_MS} AS minute_start, count() AS copies,
+        arrayFilter((time, number) -> number = 1, groupArray(event_time), copy_numbers) AS times,
+        arrayFilter((measure, number) -> number = 1, groupArray(value), copy_numbers) AS measures
+    FROM readings GROUP BY site, sensor_id, metric, unit, minute_start"""
 # The exact value with the rank that fluvial estimates.
 QUANTILES = "".join(
-    f", arraySort(groupArray(value))[1 + toUInt32({percent / 100} * (count() - 1))] AS p{percent}"
+    f", arraySort(groupArrayArray(measures))[1 + toUInt32({percent / 100} * (count - 1))] AS p{percent}"
     for percent in (50, 95, 99)
 )
 
@@ -52,19 +61,20 @@ def select_windows(key: str, size_ms: int, quantiles: str = "") -> str:
     """Return the SELECT of a table of windows."""
     return f"""
         SELECT windows.*, window_end + {MINUTE_MS} <= sensor_latest.window_start AS "final" FROM (
-            SELECT {key}, intDiv(event_time, {size_ms}) * {size_ms} AS window_start, window_start + {size_ms} AS window_end,
-                count() AS count, sum(value) AS sum, sum / count AS mean, min(value) AS min, max(value) AS max,
-                argMin(value, event_time) AS first, argMax(value, event_time) AS last, stddevPopStable(value) AS stddev,
+            SELECT {key}, intDiv(minute_start, {size_ms}) * {size_ms} AS window_start, window_start + {size_ms} AS window_end,
+                sum(length(times)) AS count, sumArray(measures) AS sum, sum / count AS mean,
+                minArray(measures) AS min, maxArray(measures) AS max, stddevPopStableArray(measures) AS stddev,
+                argMinArray(measures, times) AS first, argMaxArray(measures, times) AS last,
                 sum(copies) - count AS duplicates {quantiles}
-            FROM readings GROUP BY {key}, window_start
+            FROM minutes GROUP BY {key}, window_start
         ) AS windows JOIN sensor_latest USING (sensor_id, metric)"""
 
 
 TABLES = {
     "sensor_latest": """
-        SELECT sensor_id, metric, max(event_time) AS window_start, argMax(value, event_time) AS value,
-            argMax(unit, event_time) AS unit, argMax(site, event_time) AS site
-        FROM readings GROUP BY sensor_id, metric""",
+        SELECT sensor_id, metric, maxArray(times) AS window_start, argMaxArray(measures, times) AS value,
+            argMax(unit, arrayMax(times)) AS unit, argMax(site, arrayMax(times)) AS site
+        FROM minutes GROUP BY sensor_id, metric""",
     "sensor_minute": select_windows("sensor_id, metric", MINUTE_MS, QUANTILES),
     "sensor_hour": select_windows("sensor_id, metric", HOUR_MS, QUANTILES),
     "site_day": select_windows("site, sensor_id, metric", DAY_MS),
@@ -75,14 +85,12 @@ def ingest(session: Session, brokers: str, registry: str, topic: str, group: str
     """Return when ``readings`` has all events of the topic."""
     consumers = min(len(os.sched_getaffinity(0)), PARTITIONS)
     session.query(READINGS)
-    session.query("SYSTEM STOP MERGES readings")  # one merge at the end is less work
+    session.query("SYSTEM STOP MERGES readings")  # the table is read only once
     session.query(TOPIC.format(brokers=brokers, registry=registry, topic=topic, group=group, consumers=consumers))
     session.query(INGEST)
     wait_for_count(session, "SELECT sum(num_messages_read) FROM system.kafka_consumers", 1)
     print(f"{topic}: reading [all]", flush=True)
-    # The first count is cheap to poll. The second reads a column.
-    wait_for_count(session, "SELECT sum(num_messages_read) FROM system.kafka_consumers", int(events))
-    wait_for_count(session, "SELECT sum(copies) FROM readings", int(events))
+    wait_for_count(session, "SELECT count() FROM readings", int(events))
 
 
 def wait_for_count(session: Session, statement: str, least: int) -> None:
@@ -103,9 +111,8 @@ def wait_for_count(session: Session, statement: str, least: int) -> None:
 def aggregate(session: Session) -> None:
     """Remove the duplicates, and fill the tables."""
     session.query("DROP VIEW ingest")
-    session.query("SYSTEM START MERGES readings")
-    session.query("OPTIMIZE TABLE readings FINAL")
-    log_step("merged")
+    session.query(MINUTES)
+    log_step("minutes")
     for name, select in TABLES.items():
         session.query(f"CREATE TABLE {name} ENGINE = MergeTree ORDER BY (sensor_id, metric, window_start) AS {select}")
         log_step(name)
