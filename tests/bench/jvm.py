@@ -39,7 +39,7 @@ def command(peers: Sequence[str], main_class: str, build: Path) -> tuple[str, ..
     java, classes = str(find_java()), build / main_class
     libraries = [str(jar) for peer in peers for jar in jars.jars_of(peer)]
     main_file = classes / f"{main_class}.class"
-    if not main_file.exists() or any(f.stat().st_mtime > main_file.stat().st_mtime for f in SOURCES.iterdir()):
+    if not main_file.exists() or any(f.stat().st_mtime > main_file.stat().st_mtime for f in SOURCES.rglob("*")):
         compiler = [java, "-XX:TieredStopAtLevel=1", "-jar", str(jars.compiler_jar()), f"-{JAVA_RELEASE}"]
         # The compiler finds the other sources that a program uses in the class path.
         options = ["-nowarn", "-proc:none", "-cp", ":".join([str(SOURCES), *libraries]), "-d", str(classes)]

@@ -14,7 +14,7 @@ class FlinkQuery:
     has_windows: bool = False
 
 
-NOT_IN_FLINK = {"q6": "its OVER windows cannot follow a ranking, whose rows change"}
+NOT_IN_FLINK = {"q6": "a bounded OVER window needs a time attribute, which the rows of a ranking lack"}
 
 _VALID_BIDS = "auction a JOIN bid b ON b.auction = a.id AND b.date_time BETWEEN a.date_time AND a.expires"
 _DAY = "CAST(date_time AS DATE)"
@@ -96,7 +96,7 @@ FLINK_QUERIES = {
     ),
     "q15": FlinkQuery(f"SELECT {_DAY}, {_DISTINCT_COUNTS} FROM bid GROUP BY {_DAY}", key=("bid_day",)),
     "q16": FlinkQuery(
-        f"SELECT channel, {_DAY}, DATE_FORMAT(MAX(date_time), 'HH:mm'), {_DISTINCT_COUNTS} FROM bid GROUP BY channel, {_DAY}",
+        f"SELECT channel, {_DAY}, MAX(DATE_FORMAT(date_time, 'HH:mm')), {_DISTINCT_COUNTS} FROM bid GROUP BY channel, {_DAY}",
         key=("channel", "bid_day"),
     ),
     "q17": FlinkQuery(

@@ -11,6 +11,7 @@ import org.apache.flink.table.api.TableResult;
 import org.apache.flink.table.data.StringData;
 import org.apache.flink.table.functions.FunctionContext;
 import org.apache.flink.table.functions.ScalarFunction;
+import org.apache.flink.table.runtime.generated.CompileUtils;
 
 /**
  * Runs jobs of Flink SQL one after the other in one JVM, like a session cluster: FlinkNexmark SLOTS SIDE_INPUT_ROWS.
@@ -31,6 +32,7 @@ public final class FlinkNexmark {
           "pipeline.object-reuse", "true",
           "state.backend.type", "hashmap",
           "taskmanager.memory.managed.size", "512mb",
+          "classloader.check-leaked-classloader", "false", // see CompileUtils
           "restart-strategy.type", "none");
 
   public static void main(String[] args) throws Exception {
@@ -54,7 +56,10 @@ public final class FlinkNexmark {
   }
 
   private static String measure(TableEnvironment tables, String[] statements) throws Exception {
+    JvmUsage.waitForCompilers();
+    int earlierClasses = CompileUtils.countClasses();
     System.gc(); // the garbage of the previous job must cost this one neither time nor memory
+    long leftOverBytes = JvmUsage.readLeftOverBytes();
     FramedAvro.FIRST_READ.set(null);
     TableResult result = null;
     for (String statement : statements) {
@@ -71,11 +76,13 @@ public final class FlinkNexmark {
     JvmUsage.Clocks start = FramedAvro.FIRST_READ.get();
     return String.format(
         Locale.ROOT,
-        "{\"seconds\": %f, \"cpu_seconds\": %f, \"peak_mb\": %f, \"figures\": {\"seconds of JIT compilers\": %f}}",
+        "{\"seconds\": %f, \"cpu_seconds\": %f, \"peak_mb\": %f, "
+            + "\"figures\": {\"seconds of JIT compilers\": %f, \"new generated classes\": %d}}",
         end.wall() - start.wall(),
         end.cpu() - start.cpu(),
-        peakBytes / 1e6,
-        end.compiling() - start.compiling());
+        (peakBytes - leftOverBytes) / 1e6,
+        end.compiling() - start.compiling(),
+        CompileUtils.countClasses() - earlierClasses);
   }
 
   /** The user-defined function of q14. */
