@@ -1,7 +1,9 @@
 """Settings of the memory allocator for services that process large batches."""
 
 import ctypes
+import os
 import platform
+import sys
 
 from fluvial.run.lifecycle import owns_process
 
@@ -21,3 +23,12 @@ def reuse_batch_memory() -> None:
         set_option(M_ARENA_MAX, 1)
         set_option(M_MMAP_THRESHOLD, LARGEST_HEAP_BLOCK)
         set_option(M_TRIM_THRESHOLD, 2 * LARGEST_HEAP_BLOCK)
+        _share_heap_with_arrow()
+
+
+def _share_heap_with_arrow() -> None:
+    """Keep Arrow's own allocator from holding freed memory too, unless the user has chosen one. It does not import Arrow."""
+    if os.environ.setdefault("ARROW_DEFAULT_MEMORY_POOL", "system") == "system" and (
+        arrow := sys.modules.get("pyarrow")
+    ):
+        arrow.set_memory_pool(arrow.system_memory_pool())

@@ -41,3 +41,18 @@ def test_threads_of_the_first_clients_get_no_heaps(command: str, tmp_path) -> No
     )
     # A library may have started a thread while it was imported.
     assert 1 <= done.stderr.count("Arena ") <= 2
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+@pytest.mark.parametrize("imported_before", ["sys", "pyarrow"])
+@pytest.mark.extended
+def test_arrow_uses_that_heap(imported_before: str, monkeypatch) -> None:
+    monkeypatch.delenv("ARROW_DEFAULT_MEMORY_POOL", raising=False)
+    program = f"""
+import {imported_before}
+from fluvial.run.memory import reuse_batch_memory
+reuse_batch_memory()
+import pyarrow
+print(pyarrow.default_memory_pool().backend_name)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "system\n"
