@@ -213,8 +213,10 @@ def compile_views(settings: WorkerSettings | None = None) -> None:
     stage.process(_records(plan, schema))
     for mark in stage.flush(Flush(FlushReason.END_OF_RUN)).marks:
         record = PlainRecord(stage.next_offset, 0, mark.key, None, tuple(mark.headers))
-        output = stage.process(columns_of(plan.topic, 0, [record], record.offset + 1))
-        encode_output(output, plan, _sample_writers(catalog), {})
+        records = columns_of(plan.topic, 0, [record], record.offset + 1)
+        # Fetched records are writable, for which the search of headers is compiled separately.
+        values = dataclasses.replace(records.value, buffer=records.value.buffer.copy())
+        encode_output(stage.process(dataclasses.replace(records, value=values)), plan, _sample_writers(catalog), {})
 
 
 def _join_samples(stage: PartitionStage, records: RecordColumns, writers: TopicEncoders) -> None:

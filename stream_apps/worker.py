@@ -53,6 +53,7 @@ from fluvial.transport.app import BatchApp, BatchTopic, FetchOptions
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.erased import ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
@@ -176,7 +177,8 @@ class Worker:
             fetch_bytes=FETCH_BYTES,
             buffered_batches=BUFFERED_BATCHES,
         )
-        if any(plan.views for plan in plans.values()):
+        self._has_views = any(plan.views for plan in plans.values())
+        if self._has_views:
             self.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_VIEW_WAIT_MS)
         self._cpu_budget = CpuBudget(clients.clock, clients.process_clock)
         self._view_flush = Trigger(self._flush_views_early, VIEW_FLUSH_SECONDS)
@@ -431,6 +433,12 @@ class Worker:
 
     # --- bounded runs and status
 
+    def prepare_bounded_run(self) -> None:
+        """Turn `is_live` off, before the start."""
+        self.is_live = False
+        if self._has_views:  # nothing else happens while their marks wait for a fetch
+            self.app.fetch_options = FetchOptions(FETCH_BYTES, wait_ms=BACKLOG_WAIT_MS, longest_wait_ms=BACKLOG_WAIT_MS)
+
     @property
     def stages(self) -> dict[TP, PartitionStage]:
         """The stages of the assigned partitions."""
@@ -470,22 +478,23 @@ class Worker:
 
     async def publish_open_rows(self) -> None:
         """Publish an early row of every open window, at the end of a bounded run."""
-        await self._flush_all()
+        for state in list(self._states.values()):
+            await self._flush_at_end(state)
 
     async def mark_dirty_views(self) -> bool:
         """Write a mark into each partition that has dirty rows of a view; return whether there was any."""
-        return await self._flush_all(ViewStep)
+        # All at once: otherwise each mark would wait for the refreshes and the output that the earlier ones have caused.
+        return any(await asyncio.gather(*(self._flush_at_end(state, ViewStep) for state in self._states.values())))
 
-    async def _flush_all(self, kind: type[Step] | None = None) -> bool:
-        has_marks = False
-        for state in list(self._states.values()):
-            async with state.lock:
-                output = await self._in_thread(state.stage.flush, Flush(FlushReason.END_OF_RUN), kind)
-                # The timer may have written the mark a moment ago.
-                ledger = state.stage.ledger()
-                has_marks |= any(ledger.get(view.name, {}).get("holds_rows") for view in state.stage.plan.views)
-                await self._publish_and_wait(await self._in_thread(self._encode, state.stage, output))
-        return has_marks
+    async def _flush_at_end(self, state: PartitionState, kind: type[Step] | None = None) -> bool:
+        """Flush a partition, and return whether a view waits for a mark there."""
+        request = Flush(FlushReason.END_OF_RUN)
+        async with state.lock:
+            output = await self._in_thread(lambda: self._encode(state.stage, state.stage.flush(request, kind)))
+            # The timer may have written the mark a moment ago.
+            ledger = state.stage.ledger()
+            await self._publish_and_wait(output)
+        return any(ledger.get(view.name, {}).get("holds_rows") for view in state.stage.plan.views)
 
     async def checkpoint(self) -> None:
         """Write a checkpoint of every partition that has advanced."""

@@ -27,7 +27,7 @@ POLL_SECONDS = 0.02
 async def main(settings: Settings) -> None:
     """Run the worker until it has caught up."""
     worker = build_worker(settings, load_catalog(settings), Registry(settings.registry))
-    worker.is_live = False
+    worker.prepare_bounded_run()
     await run_apps([worker.app], _measure(worker, GroupProgress(settings.kafka), settings.worker.group))
 
 

@@ -88,7 +88,7 @@ async def run_until_caught_up(
             settings.watch, "run", _ready(worker, sink, copiers), *service_metrics(worker, sink), copiers.collect
         ),
     ):
-        worker.is_live = False
+        worker.prepare_bounded_run()
 
         async def catch_up() -> None:
             await copiers.catch_up(report)
