@@ -5,7 +5,8 @@ times for all forgotten keys. Nothing tells such a key from a new one, so older 
 idle timeout of a day, on Wednesday at 13:00, the horizon is Tuesday 12:00.
 """
 
-from typing import Any, Protocol
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
@@ -22,7 +23,21 @@ FORGET_EVERY_OFFSETS = 1 << 16
 # never gets a horizon, which would make the history of each new device late.
 TOLERATED_KEYS = 1 << 14
 HORIZONS_PER_TIMEOUT = 4
-_FORGETS_FROM = "forgets_from"
+
+
+class ForgettingOffsets(NamedTuple):
+    """Between which offsets a pipeline with a time per key moves its horizon. Each is 0 until it is reached.
+
+    Forgetting ends if repairs are off, because the horizon would cost new keys their history. It does not begin again, so these
+    two numbers in the ledger are all that audits and replays need.
+    """
+
+    forgets_from: int = 0
+    forgets_until: int = 0
+
+    def contain(self, offset: int) -> bool:
+        """Return whether the horizon moves at a multiple of `FORGET_EVERY_OFFSETS`."""
+        return 0 < self.forgets_from <= offset and not 0 < self.forgets_until <= offset
 
 
 class KeyHolder(Protocol):
@@ -51,18 +66,18 @@ class KeyForgetting:
 
     Attributes:
         holders: they can keep the id of a key, but not its clock. So adding one changes no row.
-        forgets_from: the offset from which a pipeline with a time per key has a horizon; 0 until then.
-        original: if the log is processed once more, that of the first time. Its ``forgets_from`` applies, which may have
+        offsets: between which it forgets.
+        original: if the log is processed once more, returns the offsets of the first time. These apply, since they may have
             followed from records that are deleted by now.
     """
 
     def __init__(self, aggregation: Aggregation) -> None:
         self._aggregation = aggregation
         self._pipeline = aggregation.pipeline
-        self._is_possible = can_forget_keys(self._pipeline)
+        self._is_allowed = can_forget_keys(self._pipeline)
         self.holders: list[KeyHolder] = []
-        self.forgets_from = 0
-        self.original: KeyForgetting | None = None
+        self.offsets = ForgettingOffsets()
+        self.original: Callable[[], ForgettingOffsets] | None = None
         # This only saves time: the keys that are idle at a given horizon never become more.
         self._examined_horizon = NO_TIME
 
@@ -86,12 +101,22 @@ class KeyForgetting:
 
     def state(self) -> State:
         """Return a copy of the state. The horizon belongs to that of the windows."""
-        return {_FORGETS_FROM: np.array([self.forgets_from], np.int64)} if self.forgets_from else {}
+        return {name: np.array([offset], np.int64) for name, offset in self.offsets._asdict().items() if offset}
 
     def restore(self, arrays: Arrays) -> None:
         """Restore what `state` returned."""
-        self.forgets_from = int(arrays[_FORGETS_FROM][0]) if _FORGETS_FROM in arrays else 0
+        self.offsets = ForgettingOffsets(
+            **{name: int(arrays[name][0]) for name in ForgettingOffsets._fields if name in arrays}
+        )
         self._examined_horizon = NO_TIME
+
+    @property
+    def _has_begun(self) -> bool:
+        return (self.original() if self.original else self.offsets).forgets_from > 0
+
+    @property
+    def _is_possible(self) -> bool:
+        return (self._is_allowed or self._has_begun) and not self.offsets.forgets_until
 
     def _horizon_at(self, partition_time: int) -> int:
         if partition_time == NO_TIME:
@@ -110,24 +135,27 @@ class KeyForgetting:
         horizon = self._horizon_at(max(partition_time, int(event_times.max()), int(batch.tick.max())))
         # The keys that a batch brings cannot be idle before the horizon has reached its beginning.
         may_be_many = self._aggregation.key_count >= TOLERATED_KEYS or partition_time <= horizon
-        return self._is_new(horizon) and (may_be_many or (self.original or self).forgets_from > 0)
+        return self._is_new(horizon) and (may_be_many or self._has_begun)
 
     def _move_horizon(self, offset: int) -> None:
         aggregation = self._aggregation
         if self.original is not None:
-            if not 0 < self.original.forgets_from <= offset:
+            if not self.original().contain(offset):
                 return
-            self.forgets_from = self.original.forgets_from
+            self.offsets = ForgettingOffsets(self.original().forgets_from)
         horizon = self._horizon_at(aggregation.windows.partition_time)
         if not self._is_new(horizon):
+            return
+        if not self._is_allowed and self.original is None:
+            self.offsets = self.offsets._replace(forgets_until=offset)
             return
         self._examined_horizon = horizon
         clocks = aggregation.windows.keys[: aggregation.key_count]
         # The idle timeout has closed their windows.
         is_idle = (clocks["seen"] <= horizon) & (clocks["closed_through"] <= horizon)
-        if not self.forgets_from and is_idle.sum() >= TOLERATED_KEYS + (~is_idle).sum():
-            self.forgets_from = offset
-        if self.forgets_from:
+        if not self._has_begun and is_idle.sum() >= TOLERATED_KEYS + (~is_idle).sum():
+            self.offsets = ForgettingOffsets(offset)
+        if self._has_begun:
             self._forget(is_idle, self._find_remaining(is_idle, horizon), horizon)
 
     def _forget_keys_without_windows(self) -> None:

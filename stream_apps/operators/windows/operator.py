@@ -167,7 +167,7 @@ class WindowOperator(Operator):
         """
         conditions = {
             "identified_from": self.aggregation.identified_from,
-            "forgets_from": self.forgetting.forgets_from,
+            **self.forgetting.offsets._asdict(),
             "holds_rows": int(self.aggregation.windows.has_due_rows),
             "unmatched": self.enrichment.unmatched if self.enrichment else 0,
         }
@@ -186,7 +186,7 @@ class WindowOperator(Operator):
         repeating.name = name
         repeating.repairs = None
         repeating.forgetting.holders.clear()
-        repeating.forgetting.original = self.forgetting
+        repeating.forgetting.original = lambda: self.forgetting.offsets
         repeating.running_repairs = self.repairs
         return repeating
 
@@ -245,7 +245,7 @@ class WindowOperator(Operator):
         if len(flow.batch):
             self.forgetting.forget_before(int(flow.batch.offset[0]))
         # Otherwise an unknown key has no closed windows.
-        if self.aggregation.pipeline.time == "partition" or self.forgetting.forgets_from:
+        if self.aggregation.pipeline.time == "partition" or self.forgetting.offsets.forgets_from:
             for fields in self._requested_keys(flow).values():
                 self.aggregation.key_ids(fields)
 

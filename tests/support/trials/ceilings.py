@@ -1,6 +1,6 @@
 """The most memory, disk and state that the endurance run may need. The sizes per item are those of the manual.
 
-Only the rows of views, and the logs and tables themselves, may grow with the events for ever.
+Only the rows of views, the extents of forgotten keys, and the logs and tables themselves, may grow with the events for ever.
 """
 
 from collections import Counter
@@ -27,7 +27,8 @@ IDENTITIES_OF_DAYS = {
     "site_day": ("iot.readings", 3 * (HOUR_MS + MINUTE_MS)),
     "store_day": (shop.ORDERS, 25 * HOUR_MS + MINUTE_MS),
 }
-FORGOTTEN_KEYS_BYTES = 16 * 262_144
+# 24 B for each of the 120,000 visits of an hour, and for their late events.
+FORGOTTEN_KEYS_BYTES = 4 * MB
 # A visit stays for its window, the idle timeout and a quarter of that, and the horizon is rounded to a window.
 _RECENT_VISITS = (2 * MINUTE_MS + visits.IDLE_MS * 5 // 4) // (visits.PING_MS * visits.PINGS_PER_VISIT)
 # Idle keys may outnumber the recent ones by 16,384, and are only counted every 65,536 records. An hour brings 120,000.

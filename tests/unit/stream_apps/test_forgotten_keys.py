@@ -4,16 +4,21 @@ import random
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
 import pytest
 
 from fluvial import Count, Declaration, Hopping, Increase, Latest, Pipeline, Quantile, Session, Sum, Top, Tumbling
+from fluvial.correct.replay.drivers.choice import new_driver
+from fluvial.correct.replay.drivers.task import ReplayTask
+from fluvial.correct.replay.ranges import ALL_PARTITIONS, WindowRange
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.engine.snapshots import arrays_of
+from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.operators.windows import forgetting
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.operators.windows.repair import forgotten_keys
+from fluvial.stream_apps.repair.ranges import ENDLESS
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, _rows
 from fluvial.transport.messages import PlainRecord
@@ -95,15 +100,15 @@ def process(stages: Stages, log: list[PlainRecord], rng: random.Random | None) -
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.parametrize("pipeline", [MINUTES, BY_KEY], ids=["partition time", "key time"])
 @pytest.mark.slow
-def test_the_state_does_not_grow_with_keys_that_never_return(pipeline, window, monkeypatch):
-    monkeypatch.setattr(forgotten_keys, "MOST_FORGOTTEN_KEYS", 100)
+def test_keys_that_never_return_leave_at_most_an_extent(pipeline, window):
     stages = Stages(Declaration((replace(pipeline, window=window, early_ms=0),)))
     log = stages.log_of(READINGS.name, [reading(10_000 + number, number * 10_000) for number in range(2_400)])
     stage, sizes = stages.new(READINGS.name), []
     for end in range(48, len(log) + 1, 48):
         stage.process(fetch(stage, log, end - 48, end))
         sizes.append(state_bytes(stage))
-    assert max(sizes[-10:]) <= max(sizes[:10])
+    extent_bytes = 24 if pipeline.time == "key" else 0
+    assert max(sizes[-10:]) <= max(sizes[:10]) + 40 * 48 * extent_bytes
     assert aggregations_of(stage)["minutes"].key_count < 100
 
 
@@ -248,8 +253,7 @@ def test_live_rows_are_the_oracles_whatever_the_batches_restarts_and_alerts(wind
 
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.parametrize("seed", split_seeds(range(6), default=1, unit=0))
-def test_a_table_and_its_rollup_equal_sql(window, seed, monkeypatch):
-    monkeypatch.setattr(forgotten_keys, "MOST_FORGOTTEN_KEYS", 20)
+def test_a_table_and_its_rollup_equal_sql(window, seed):
     rng = random.Random(seed)
     pipeline = replace(COUNTS, window=window)
     totals = Pipeline(pipeline, key=(), window=Tumbling(HOUR_MS), aggregates={"n": Sum("count")}, table="totals")
@@ -278,14 +282,11 @@ def test_a_backfill_of_one_device_after_another_is_not_late():
 
 
 @pytest.mark.parametrize(
-    ("sensor", "minute", "remembered_keys", "outcome"),
-    [(3, 5, 1_000, "repaired"), (999, 5, 1_000, "repaired"), (3, 3, 1_000, "unrepairable"), (3, 3, 2, "unrepairable")],
-    ids=["buffered readings", "new device", "its own window", "its own window, long ago"],
+    ("sensor", "minute", "outcome"),
+    [(3, 5, "repaired"), (999, 5, "repaired"), (3, 3, "unrepairable")],
+    ids=["buffered readings", "new device", "its own window"],
 )
-def test_after_retention_only_windows_without_deleted_events_are_written(
-    sensor, minute, remembered_keys, outcome, monkeypatch
-):
-    monkeypatch.setattr(forgotten_keys, "MOST_FORGOTTEN_KEYS", remembered_keys)
+def test_after_retention_only_windows_without_deleted_events_are_written(sensor, minute, outcome):
     worker = SteppedWorker(Declaration((COUNTS,)))
     worker.send([reading(number, (3 + number // 4) * MINUTE_MS) for number in range(200)])
     for place in list(worker.stages):
@@ -389,3 +390,103 @@ def test_a_checkpoint_with_all_keys_shrinks_and_a_new_rollup_gets_the_rows_of_th
     stage = stages.restart(stage)
     copies = [copy for copy in stages.copies_in(stage, stage.catch_up(fetch(stage, log))) if copy.value]
     assert len(copies) == sum(len(columns["final"]) for output in outputs for _, columns in output.rows)
+
+
+@pytest.mark.parametrize("window", WINDOWS, ids=str)
+@pytest.mark.parametrize("first_minute", [0, 24], ids=["known device", "new device"])
+@pytest.mark.slow
+def test_a_clock_that_is_behind_by_more_than_the_retention_loses_no_rows(window, first_minute):
+    pipeline = replace(COUNTS, window=window)
+    worker = SteppedWorker(Declaration((pipeline,)))
+    slow_events = []
+    for minute in range(60):
+        events = [reading(minute * 8 + number, HOUR_MS + minute * MINUTE_MS) for number in range(8)]
+        if minute >= first_minute and minute not in range(30, 40):
+            slow_events.append(reading(99_999, HOUR_MS + (minute - 20) * MINUTE_MS))
+            events.append(slow_events[-1])
+        worker.send(events)
+        worker.first_offset = max(0, min(len(worker.log_of(stage)) for stage in worker.stages.values()) - 20)
+        if minute % 7 == 0:
+            for place in list(worker.stages):
+                worker.checkpoint(place)
+                worker.restart(place)
+        worker.repair()
+    worker.publish_ticks(3 * HOUR_MS)
+    worker.repair()
+    rows = [row for row in worker.tables()["minutes"] if row["sensor_id"] == "s99999"]
+    expected = query(table_sql(pipeline, "SELECT * FROM events"), events=slow_events)
+    assert differences(pipeline.key, rows, [row | {"final": True} for row in expected]) == []
+    assert worker.ledger("minutes")["late"]
+
+
+def test_a_row_of_late_events_is_not_replaced_after_these_were_deleted():
+    worker = SteppedWorker(Declaration((COUNTS,)))
+    for first in (0, 200):
+        worker.send([reading(number, number * 15_000) for number in range(first, first + 200)])
+        worker.first_offset = min(len(worker.log_of(stage)) for stage in worker.stages.values()) - 5
+        worker.send([reading(999, 5 * MINUTE_MS + first, first + 2.0)])
+        worker.repair()
+    assert [row["sum"] for row in worker.tables()["minutes"] if row["sensor_id"] == "s999"] == [2.0]
+    assert worker.ledger("minutes")["unrepairable"] == 1
+
+
+def test_a_new_key_is_told_from_any_number_of_forgotten_ones():
+    keys = forgotten_keys.ForgottenKeys()
+    keys.add(np.arange(300_000), np.full(300_000, 10), 7)
+    hashes = np.array([0, 0, 300_000])
+    assert keys.find_offsets(hashes).least_after(hashes, np.array([9, 10, 9])).tolist() == [7, ENDLESS, ENDLESS]
+
+
+def test_a_key_that_stays_behind_has_few_extents_which_cover_its_events():
+    keys = forgotten_keys.ForgottenKeys()
+    offsets = np.arange(20_000)
+    hashes = np.ones_like(offsets)
+    for part in np.split(offsets, 10):
+        keys.add(hashes[part], part + 1, part)
+    excess = offsets - keys.find_offsets(hashes).least_after(hashes, offsets)
+    assert ((excess >= 0) & (excess <= (len(offsets) - offsets) / 2)).all()
+    assert len(arrays_of(keys.state(SnapshotBuffer(0)))["keys"]) < 100
+
+
+@pytest.mark.parametrize(
+    ("lateness", "partition"), [("unlimited", 0), (HOUR_MS, 0), ("unlimited", ALL_PARTITIONS)], ids=str
+)
+def test_a_replay_leaves_a_window_open_whose_key_was_forgotten_at_a_tick(lateness, partition):
+    stages = Stages(Declaration((COUNTS,)))
+    stage = stages.new(READINGS.name)
+    log = stages.log_of(READINGS.name, [reading(number, number * MINUTE_MS) for number in range(50)])
+    log += [tick(50 * MINUTE_MS, log[3].key), *stages.log_of(READINGS.name, [reading(3, 48 * MINUTE_MS)])]
+    records = fetch(stage, log)
+    live_rows = [row for _, columns in stage.process(records).rows for row in rows_of(columns)]
+    offsets = forgetting.ForgettingOffsets(stage.ledger()["minutes"]["forgets_from"])
+    task = ReplayTask(stage.plan.pipelines[0], WindowRange(0, HOUR_MS), lateness, {0: len(log)}, partition)
+
+    def replay(task: ReplayTask) -> set[tuple[str, int]]:
+        driver = new_driver(task)
+        driver.process(0, stage.validate(records)[0])
+        if driver.offsets_to_repeat():
+            driver.process_again(stage.validate(records)[0])
+        return {(row["sensor_id"], row["window_start"]) for row in rows_of(driver.finish(1).columns)}
+
+    closed_windows = {(row["sensor_id"], row["window_start"]) for row in live_rows}
+    assert replay(replace(task, forgetting={0: offsets})) == closed_windows
+    assert replay(task) == closed_windows | {("s3", 48 * MINUTE_MS)}
+
+
+def test_the_ledger_tells_an_audit_where_forgetting_ended_without_repairs():
+    events = unruly_events(random.Random(0))
+    stages = Stages(Declaration((COUNTS,)))
+    log = stages.log_of(READINGS.name, events)
+    stage = stages.new(READINGS.name)
+    rows = []
+    for late, end in (("repair", len(log) // 2), ("drop", len(log) * 3 // 4), ("repair", len(log))):
+        stage = Stages(Declaration((replace(COUNTS, late=late),))).restart(stage)
+        output = stage.process(fetch(stage, log, stage.next_offset, end))
+        rows += [row for _, columns in output.rows for row in rows_of(columns)]
+    ledger = stage.ledger()["minutes"]
+    reference = oracle.Oracle(stage.plan.pipelines[0], 0, 0, 0, 0)
+    reference.forgets_from = ledger["forgets_from"]
+    reference.forgets_until = ledger.get("forgets_until", 0)
+    for offset, event in enumerate(events):
+        reference.handle(oracle.Record(offset, ANY_TIME_MS, "event", log[offset].key, event | {"sequence": None}))
+    assert by_window(rows) == by_window(reference.result.rows)

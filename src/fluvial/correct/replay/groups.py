@@ -1,12 +1,13 @@
 """Divide the partitions of a replay into groups that are read together, and create their drivers."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.drivers.choice import new_driver
 from fluvial.correct.replay.drivers.task import ReplayTask
 from fluvial.correct.replay.plan import ReplayPlan
 from fluvial.correct.replay.ranges import ALL_PARTITIONS
+from fluvial.stream_apps.operators.windows.forgetting import ForgettingOffsets
 from fluvial.stream_apps.operators.windows.operator import exported_states
 
 # Small partitions are read together up to about this many offsets, because starting to read takes time.
@@ -30,7 +31,9 @@ def partition_groups(plan: ReplayPlan, finished: frozenset[int], workers: int) -
         yield frozenset(group)
 
 
-def new_drivers(plan: ReplayPlan, group: frozenset[int], upstream_partitions: int) -> dict[int, Driver]:
+def new_drivers(
+    plan: ReplayPlan, group: frozenset[int], upstream_partitions: int, forgetting: Mapping[int, ForgettingOffsets]
+) -> dict[int, Driver]:
     """Return the driver of each partition in a group, ascending. Across partitions, all have the same one."""
 
     def new_task(source_partition: int, partitions: Collection[int]) -> ReplayTask:
@@ -43,6 +46,7 @@ def new_drivers(plan: ReplayPlan, group: frozenset[int], upstream_partitions: in
             upstream_partitions=upstream_partitions,
             first_offset=0 if plan.accepts_gaps else max(plan.stretches[partition][0] for partition in partitions),
             exported=exported_states(plan.topic.forwards.get(plan.pipeline.name, ())),
+            forgetting=forgetting,
         )
 
     if plan.across_partitions:

@@ -16,6 +16,7 @@ from fluvial.cassandra import close, connect
 from fluvial.correct.replay.cascade import Cascade, new_encoder
 from fluvial.correct.replay.drivers.task import ReplayCounts
 from fluvial.correct.replay.events import PartitionReader
+from fluvial.correct.replay.forgetting import read_forgetting
 from fluvial.correct.replay.groups import new_drivers, partition_groups
 from fluvial.correct.replay.lookups import load_enrichment, mark_positions
 from fluvial.correct.replay.passes import LogPasses, ReadProgress
@@ -247,6 +248,7 @@ class ReplayRun:
         )
         decoder = Decoder(self._catalog.schema_of(self._pipeline.source), registry)
         erased = await asyncio.to_thread(erased_for, settings, self._catalog, self._pipeline)
+        forgetting = await asyncio.to_thread(read_forgetting, settings, plan)
         sizes = {
             partition: end - start
             for partition, (start, end) in plan.stretches.items()
@@ -272,7 +274,7 @@ class ReplayRun:
                 )
                 for partition in group
             }
-            drivers = new_drivers(plan, group, upstream_partitions)
+            drivers = new_drivers(plan, group, upstream_partitions, forgetting)
             request = self._request
             passes = LogPasses(plan, readers, drivers, workers=request.workers, rate=request.rate, report=report)
             invalid_records = await passes.run(source.read)

@@ -580,6 +580,7 @@ class Auditor:
                 },
             )
             source.forgets_from = {at[1:]: line.forgets_from for at, line in ledger.items() if at[0] == topic}
+            source.forgets_until = {at[1:]: line.forgets_until for at, line in ledger.items() if at[0] == topic}
             source.identified_from = {at[1:]: line.identified_from for at, line in ledger.items() if at[0] == topic}
             for (name, partition), until in sorted(covered.items()):
                 if name == topic:

@@ -54,8 +54,9 @@ class LedgerLine:
     # Of a join, before repairs: the right events that matched no left one, and the matches of left events after their first.
     unmatched_right: int = 0
     further_matches: int = 0
-    # Of pipelines with a time per key: the offset from which they forget idle keys; 0 until then.
+    # Of pipelines with a time per key: the offsets between which they forget idle keys; each is 0 until it is reached.
     forgets_from: int = 0
+    forgets_until: int = 0
 
     @property
     def adds_up(self) -> bool:

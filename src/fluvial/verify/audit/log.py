@@ -260,6 +260,7 @@ class SourceRecompute:
     # By partition and pipeline, from the ledger.
     identified_from: Mapping[tuple[int, str], int] = field(default_factory=dict)
     forgets_from: Mapping[tuple[int, str], int] = field(default_factory=dict)
+    forgets_until: Mapping[tuple[int, str], int] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         """Create the samples; partitions are added by `read`."""
@@ -328,6 +329,7 @@ class SourceRecompute:
         )
         part.identified_from = self.identified_from.get((partition, p.name), 0)
         part.forgets_from = self.forgets_from.get((partition, p.name), 0)
+        part.forgets_until = self.forgets_until.get((partition, p.name), 0)
         self.parts[p.name].append(part)
         return part
 

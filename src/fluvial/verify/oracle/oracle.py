@@ -241,6 +241,7 @@ class Oracle:
         self.offset = -1
         self.identified_from = 0  # R36
         self.forgets_from = 0  # R120; a sample of the keys could not tell
+        self.forgets_until = 0
         self.disorder_ms = pipeline.disorder_ms
         self.result = OracleResult()
 
@@ -248,7 +249,8 @@ class Oracle:
 
     def handle(self, record: Record) -> None:
         begins_period = record.offset // FORGET_EVERY_OFFSETS > self.offset // FORGET_EVERY_OFFSETS
-        if begins_period and 0 < self.forgets_from <= record.offset and self.P > NEVER:
+        forgets = 0 < self.forgets_from <= record.offset < (self.forgets_until or math.inf)
+        if begins_period and forgets and self.P > NEVER:
             self._move_horizon()
         self.offset = record.offset
         self.result.ledger.records += 1

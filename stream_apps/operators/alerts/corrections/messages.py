@@ -1,7 +1,7 @@
 """Requests and answers as records of a source partition.
 
 Each is a tick for the earliest possible time, which changes no window, with its content as JSON in the header `HEADER`. Every
-other reader of the topic treats it like any tick. Keys are named by their hashes. Only where the worker may not know a key,
+other reader of the topic treats it like any tick. Keys are named by their hashes. Since the worker may not know a key,
 a request has its fields too; an erasure finds these with `requests_with_fields`.
 """
 

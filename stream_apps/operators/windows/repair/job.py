@@ -13,7 +13,7 @@ from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.operators.windows.repair.lookup_changes import EnrichmentHistory
 from fluvial.stream_apps.operators.windows.row_selection import new_selection
 from fluvial.stream_apps.repair.protocol import Job
-from fluvial.stream_apps.repair.ranges import hash_keys
+from fluvial.stream_apps.repair.ranges import KeyTimes, hash_keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,8 +25,8 @@ class WindowJob(Job):
         exported: the aggregates whose states rollups merge.
         upstream_partitions: of a rekeyed topic.
         closed_through: for each entry, the time through which the windows of its key are closed.
-        birth_offsets: for each entry, an offset at or before the one at which its key last became known.
-        forgotten_through: for each entry, the time by which the windows of its key from before that offset had ended.
+        birth_offsets: for each entry, an offset before which all events of its key are in ``earlier_offsets``.
+        earlier_offsets: see `ForgottenKeys.find_offsets`.
         outdated_from: for each entry, the earliest time at which any pending entry may change its key.
         live_ends: for each entry, the end of the open live sessions that its events may have started.
         enrichment: the lookups, if the pipeline has any.
@@ -39,7 +39,7 @@ class WindowJob(Job):
     upstream_partitions: int
     closed_through: I64
     birth_offsets: I64
-    forgotten_through: I64
+    earlier_offsets: KeyTimes
     outdated_from: I64
     live_ends: I64
     enrichment: EnrichmentHistory | None
@@ -48,7 +48,8 @@ class WindowJob(Job):
 
     def find_first_offsets(self, positions: I64, times: I64) -> I64:
         """Return for some entries an offset before which the pipeline has seen no event of their key from a time on."""
-        return np.where(self.forgotten_through[positions] <= times, self.birth_offsets[positions], 0)
+        earlier_offsets = self.earlier_offsets.least_after(self.entries["key"][positions], times)
+        return np.minimum(earlier_offsets, self.birth_offsets[positions])
 
     def new_selection(self) -> Selection:
         """Return a selection of the pipeline's events that keeps corrected copies, which the live one filters."""

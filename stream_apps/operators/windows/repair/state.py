@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns
 from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import Table
+from fluvial.engine.layout import EVENT, Table, grown
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.snapshots import SnapshotBuffer, State, field_names, part_of, with_prefix
 from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
@@ -72,6 +72,8 @@ class WindowRepairs(RepairQueue):
         self._key_count = 0
         self._hashes = np.zeros(0, np.int64)
         self._forgotten = ForgottenKeys()
+        # Replaces the births once keys are forgotten: by key id, the offset from which `_forgotten` lacks its events.
+        self._live_from: I64 | None = None
         self._lacks_index = self._is_finding_keys = False
         self._next_time = -ENDLESS
 
@@ -85,7 +87,7 @@ class WindowRepairs(RepairQueue):
             self._lacks_index = False
         super().note_batch(records, batch)
         self._up_to_date = np.zeros(0, np.int64)
-        if self._aggregation.key_count > self._key_count and self._index.unread_from:
+        if self._aggregation.key_count > self._key_count and self._index.unread_from and self._live_from is None:
             self._births.append((self._key_count, first_offset))
             self._key_count = self._aggregation.key_count
         if self._reads_rows:
@@ -100,10 +102,14 @@ class WindowRepairs(RepairQueue):
         if self._pipeline.time == "partition":
             self._index.unread_from = 0
         if self._index.unread_from:
-            dropped_ids = np.delete(np.arange(self._aggregation.key_count), ids)
-            self._forgotten.add(self._key_hashes()[dropped_ids], self._aggregation.closed_for(dropped_ids))
-        offsets, counts = np.unique(self._birth_offsets(ids), return_index=True)
-        self._births = list(zip(counts.tolist(), offsets.tolist(), strict=True))
+            offsets = self._birth_offsets(np.arange(self._aggregation.key_count))
+            # That includes the keys that lose their clocks, but keep their ids for an alert rule.
+            has_ended = offsets < self._index.end
+            has_ended[self._aggregation.open_ends()[0]] = False
+            ended = np.flatnonzero(has_ended)
+            self._forgotten.add(self._key_hashes()[ended], self._aggregation.closed_for(ended), offsets[ended])
+            self._live_from = np.where(has_ended | (offsets >= self._index.end), ENDLESS, offsets)[ids]
+        self._births = []
         self._key_count = len(ids)
         self._hashes = self._hashes[ids[ids < len(self._hashes)]]
 
@@ -113,6 +119,23 @@ class WindowRepairs(RepairQueue):
             self._baselines.note_rows(aggregated, self._key_hashes())
         if len(aggregated.late.record) or aggregated.closed_before is not None:
             self._add(_missed_events(aggregated, partition_time))
+        self._note_offsets(aggregated)
+
+    def _note_offsets(self, aggregated: Aggregated) -> None:
+        """Note where the events of keys are. All events of a key that is behind the horizon are late, perhaps for years."""
+        inputs = aggregated.inputs
+        if self._live_from is None or not len(inputs.offset):
+            return
+        first_offset = int(inputs.offset[0])
+        self._live_from = grown(self._live_from, self._aggregation.key_count, _no_offsets)
+        late = aggregated.late.record
+        is_live = inputs.kind == EVENT
+        # Late rows do not tell how far the corrections of their key go.
+        is_live[late] = self._reads_rows
+        live_ids = inputs.key[is_live]
+        self._live_from[live_ids[self._live_from[live_ids] == ENDLESS]] = first_offset
+        if len(late := late[self._live_from[inputs.key[late]] == ENDLESS]):
+            self._forgotten.add(self._key_hashes()[inputs.key[late]], inputs.time[late] + 1, first_offset)
 
     def note_versions(self, changes: Sequence[LookupChange]) -> None:
         """Note new versions of lookups, after the batch with their marks."""
@@ -205,7 +228,7 @@ class WindowRepairs(RepairQueue):
             entries=entries,
             closed_through=closed_through,
             birth_offsets=self._birth_offsets(key_ids),
-            forgotten_through=self._forgotten.closed_for(keys),
+            earlier_offsets=self._forgotten.find_offsets(keys),
             index=index,
             enrichment=None if self._former_positions is None else self._former_positions.for_job(),
             outdated_from=entries["first"] if self._baselines is None else _outdated_from(keys, self._with_taken()),
@@ -281,6 +304,9 @@ class WindowRepairs(RepairQueue):
     def _birth_offsets(self, key_ids: I64) -> I64:
         if not self._index.unread_from:
             return np.zeros_like(key_ids)
+        if self._live_from is not None:
+            self._live_from = grown(self._live_from, self._aggregation.key_count + 1, _no_offsets)
+            return np.minimum(self._live_from[key_ids], self._index.end)
         counts, offsets = np.array([(0, 0), *self._births, (self._key_count, self._index.end)], np.int64).T
         first_offsets: I64 = offsets[np.searchsorted(counts, key_ids, side="right") - 1]
         return first_offsets
@@ -295,6 +321,7 @@ class WindowRepairs(RepairQueue):
             **({} if self._former_positions is None else self._former_positions.state(buffer)),
             **({} if self._baselines is None else self._baselines.state(buffer)),
             **with_prefix("forgotten", self._forgotten.state(buffer)),
+            **({} if self._live_from is None else {"live_from": self._live_from[: self._aggregation.key_count].copy()}),
             "births": np.array(self._births, np.int64).reshape(-1, 2),
             "counts": np.array([self.repaired, self.unrepairable, self._lacks_index], np.int64),
         }
@@ -303,6 +330,7 @@ class WindowRepairs(RepairQueue):
         """Restore a state that `state` returned, after the windows. Without arrays, the log so far has no index."""
         self._key_count = self._aggregation.key_count
         self._hashes = np.zeros(0, np.int64)
+        self._live_from = arrays["live_from"].copy() if "live_from" in arrays else None
         if self._baselines is not None:
             self._baselines.restore(arrays, self._key_hashes())
         if not arrays:
@@ -323,6 +351,10 @@ class WindowRepairs(RepairQueue):
 
     def _load_entries(self, arrays: Mapping[str, NDArray[Any]]) -> Table:
         return pending.load_entries(arrays, "pending")
+
+
+def _no_offsets(count: int) -> I64:
+    return np.full(count, ENDLESS, np.int64)
 
 
 def _entry_codes(entries: Table) -> I64:

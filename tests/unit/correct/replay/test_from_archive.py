@@ -69,7 +69,7 @@ async def rows(plan: ReplayPlan, read: ReadBatches) -> list[dict[str, Any]]:
     decoder = Decoder(READING, StaticSchemas({7: READING}))
     partitions = frozenset(plan.stretches)
     readers = {p: PartitionReader(plan, decoder, SETTINGS.worker, 0) for p in partitions}
-    drivers = new_drivers(plan, partitions, 0)
+    drivers = new_drivers(plan, partitions, 0, {})
     await LogPasses(plan, readers, drivers, workers=2, rate=0, report=lambda _: None).run(read)
     return [row for driver in drivers.values() for row in rows_of(driver.finish(1).columns)]
 

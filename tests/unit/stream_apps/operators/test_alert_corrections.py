@@ -232,8 +232,10 @@ def test_requests_with_long_keys_fit_into_records() -> None:
     assert pending_corrections(partition.stage) == len(names)
 
 
-def test_erasure_finds_the_requests_that_have_an_id() -> None:
-    partition = Partition(HOT, BY_PARTITION_TIME)
+@pytest.mark.parametrize("time", ["key", "partition"])
+def test_erasure_finds_the_requests_that_have_an_id(time: str) -> None:
+    partition = Partition(HOT) if time == "key" else Partition(HOT, BY_PARTITION_TIME)
+    assert partition.pipeline.time == time
     for sensor in ("a", "b", "t"):
         partition.correct(sensor, 1, 45.0)
     catalog = partition.stages.deployment.catalog

@@ -22,11 +22,11 @@ class AcrossPartitions(SinglePass):
     ``time="partition"``, all partitions that have the key must have closed them.
     """
 
-    def process(self, partition: int, batch: StageBatch) -> None:
+    def _aggregate(self, partition: int, batch: StageBatch) -> None:
         """Process the next records of a partition."""
         # Values are added in the order of their offsets, so the offsets of a partition follow those of the partitions before.
         earlier_offsets = sum(end for other, end in self.task.ends.items() if other < partition)
-        super().process(partition, replace(batch, offset=batch.offset + earlier_offsets))
+        super()._aggregate(partition, replace(batch, offset=batch.offset + earlier_offsets))
 
     def _closed_through(self, keys: list[Spans]) -> I64:
         if self.task.pipeline.time == "key":
@@ -54,9 +54,12 @@ class AcrossPartitions(SinglePass):
 
     def _read_clocks(self, keys: list[Spans]) -> Iterator[tuple[Mask, I64, I64]]:
         """Yield for each partition which keys it has events of, their times, and through when their windows are closed."""
-        for clock in self._clocks.values():
+        for partition, clock in self._clocks.items():
             key_ids = clock.key_ids(keys)
             states = clock.windows.keys
             slots = np.minimum(key_ids, len(states) - 1)
             has_key = (key_ids < len(states)) & (states["sibling"][slots] != UNKNOWN)
-            yield has_key, states["time"][slots], clock.closed_for(key_ids)
+            closed_through = clock.closed_for(key_ids)
+            if forgetting_clock := self._forgetting_clocks.get(partition):
+                closed_through = np.minimum(closed_through, forgetting_clock.closed_for(keys))
+            yield has_key, states["time"][slots], closed_through

@@ -5,6 +5,7 @@ import numpy as np
 from fluvial.columnar.records import I64
 from fluvial.columnar.strings import joined
 from fluvial.correct.replay.drivers.baselines import Baselines
+from fluvial.correct.replay.drivers.forgetting_clock import ForgettingClock
 from fluvial.correct.replay.drivers.keyed_ticks import KeyedTicks
 from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows, ReplayTask
 from fluvial.correct.replay.ranges import Lateness
@@ -25,6 +26,11 @@ class Driver:
         self._closed_rows: list[Rows] = []
         self._late_events = 0
         self._keyed_ticks: dict[int, KeyedTicks] = {}
+        self._forgetting_clocks = {
+            partition: ForgettingClock(task.new_clock(), offsets)
+            for partition, offsets in task.forgetting.items()
+            if partition in task.ends
+        }
 
     def needs_earlier_records(self, partition: int) -> bool:
         """Return whether the rows are only right if a partition was read from its first record."""
@@ -32,6 +38,11 @@ class Driver:
 
     def process(self, partition: int, batch: StageBatch) -> None:
         """Process the next records of a partition."""
+        if clock := self._forgetting_clocks.get(partition):
+            clock.add(batch)
+        self._aggregate(partition, batch)
+
+    def _aggregate(self, partition: int, batch: StageBatch) -> None:
         self._fold(batch)
 
     def offsets_to_repeat(self) -> tuple[int, int] | None:
@@ -44,6 +55,10 @@ class Driver:
     def finish(self, generation: int) -> ReplayedRows:
         """Return the rows of the windows that the worker has closed. A row of an open one would hide its later live rows."""
         closed_rows, open_rows = self._split_rows()
+        if clock := self._forgetting_clocks.get(self.task.partition):
+            is_open = closed_rows["end"] > clock.closed_for(self._windows.key_columns(closed_rows["key"]))
+            open_rows = concat_rows([open_rows, closed_rows.take(np.flatnonzero(is_open))])
+            closed_rows = closed_rows.take(np.flatnonzero(~is_open))
         key_ids = np.union1d(closed_rows["key"], open_rows["key"])
         if not (has_baseline := self._baselines.are_known(closed_rows)).all():
             closed_rows = closed_rows.take(np.flatnonzero(has_baseline))

@@ -13,7 +13,7 @@ from fluvial.engine.windows import StageBatch
 class NewestEvents(Driver):
     """The rows of one partition's keys whose newest event is in a range."""
 
-    def process(self, partition: int, batch: StageBatch) -> None:
+    def _aggregate(self, partition: int, batch: StageBatch) -> None:
         """Process the next records."""
         self._windows.fold(batch)
 

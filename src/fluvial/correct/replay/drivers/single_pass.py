@@ -25,7 +25,7 @@ class SinglePass(Driver):
         self._event_times = event_times(task.pipeline, task.span)
         self._input_times = input_times(task.pipeline, task.span)
 
-    def process(self, partition: int, batch: StageBatch) -> None:
+    def _aggregate(self, partition: int, batch: StageBatch) -> None:
         """Process the next records. It counts the events that are late for the worker, but not for the replay."""
         _, late = self._clocks[partition].fold(batch)
         self._keyed_ticks[partition].add(batch)

@@ -1,12 +1,13 @@
 """The input and the result of a driver."""
 
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from fluvial.columnar.records import Column, Spans
 from fluvial.correct.replay.ranges import Lateness, WindowRange
 from fluvial.engine.windows import Aggregation
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.operators.windows.forgetting import ForgettingOffsets
 from fluvial.stream_apps.operators.windows.repair.recompute import without_lateness
 
 
@@ -23,6 +24,7 @@ class ReplayTask:
         upstream_partitions: of a rekeyed topic.
         first_offset: that of the oldest record that the log still has; see `Baselines`.
         exported: the aggregates whose states the rows also have, because rollups merge them.
+        forgetting: of the partitions in which the worker forgets keys.
     """
 
     pipeline: PlannedPipeline
@@ -33,6 +35,7 @@ class ReplayTask:
     upstream_partitions: int = 0
     first_offset: int = 0
     exported: Collection[str] = ()
+    forgetting: Mapping[int, ForgettingOffsets] = field(default_factory=dict)
 
     @property
     def last_offset(self) -> int:

@@ -39,7 +39,7 @@ class TwoPass(Driver):
         self._missed_numbers = np.zeros(0, np.int64)
         self._last_late_offset = -1
 
-    def process(self, partition: int, batch: StageBatch) -> None:
+    def _aggregate(self, partition: int, batch: StageBatch) -> None:
         """Process the next records, and note the windows that miss their late events."""
         late = self._fold(batch)
         self._keyed_ticks[partition].add(batch)
