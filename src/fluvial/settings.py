@@ -661,9 +661,10 @@ def load_settings(
     sources.append(("the command line", _nest({k: v for k, v in (flags or {}).items() if v is not None})))
     settings = _validate(sources)
     local_node = local_settings.get("cassandra", {})
-    if any(local_node.get(name) != getattr(settings.cassandra, name) for name in ("contact_points", "port")):
+    is_local = all(local_node.get(name) == getattr(settings.cassandra, name) for name in ("contact_points", "port"))
+    if local_node.get("bulk_load") and not is_local:
         # Only its operator can allow sinks to use the storage port of another cluster.
-        local_node.pop("bulk_load", None)
+        del local_node["bulk_load"]
         return _validate(sources)
     return settings
 
