@@ -70,3 +70,20 @@ def test_task_that_is_left_at_the_end_is_destroyed_silently(loop: VirtualLoop) -
     loop.shut_down()
     task.__del__()
     handler.assert_not_called()
+
+
+def test_shutting_down_also_closes_the_tasks_that_it_causes():
+    report = asyncio.sleep(0)
+
+    async def serve():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.shield(report)
+
+    loop = VirtualLoop(Trace(keep=False), max_steps=100)
+    service = loop.create_task(serve())
+    loop.run_until_complete(asyncio.sleep(1))
+    loop.shut_down()
+    assert service.get_coro().cr_frame is None
+    assert report.cr_frame is None

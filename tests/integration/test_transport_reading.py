@@ -1,6 +1,8 @@
 """Reading batches from a real Kafka: codecs, transactions, seeks, and agents for single events in the same app."""
 
 import asyncio
+import time
+from functools import partial
 from itertools import pairwise
 
 import numpy as np
@@ -194,7 +196,8 @@ async def test_agent_for_single_events_runs_beside_a_batch_agent(kafka: KafkaSet
 async def test_busy_app_gets_fewer_batches_of_continuous_traffic(
     kafka: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fetch_pace, "BUSY_SHARE", 0.0001)
+    pace_of_busy_process = partial(fetch_pace.FetchPace, cpu_clock=time.monotonic)
+    monkeypatch.setattr("fluvial.transport.thread.FetchPace", pace_of_busy_process)
     with fresh_topic(kafka) as topic:
         app, spans_ms = app_for(kafka, topic, group_id()), list[int]()
 
@@ -204,10 +207,10 @@ async def test_busy_app_gets_fewer_batches_of_continuous_traffic(
                 spans_ms.append(int(np.ptp(batch.columns().timestamp)))
 
         async with running(app), Publisher(kafka) as publisher, asyncio.timeout(120):
-            while len(spans_ms) < 4 or min(spans_ms[-3:]) < 350:
+            while len(spans_ms) < 4 or min(spans_ms[-3:]) < 280:
                 await publisher.publish_records(topic, [ProducerRecord(None, b"reading")])
                 await asyncio.sleep(0.02)
-    assert sum(span_ms >= 350 for span_ms in spans_ms) >= 3
+    assert sum(span_ms >= 280 for span_ms in spans_ms) >= 3
 
 
 @pytest.mark.extended

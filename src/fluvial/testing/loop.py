@@ -141,10 +141,16 @@ class VirtualLoop(asyncio.BaseEventLoop):
 
     def shut_down(self) -> None:
         """Close the remaining coroutines and the loop."""
-        for task in self._tasks:
-            if not task.done():
-                task._log_destroy_pending = False  # type: ignore[attr-defined]
-                self._close_coroutine(task.get_coro())
+        # A coroutine may start tasks while it is closed. They have to join the list, so that they are closed too.
+        outer_loop = asyncio._get_running_loop()
+        asyncio._set_running_loop(self)
+        try:
+            for task in self._tasks:
+                if not task.done():
+                    task._log_destroy_pending = False  # type: ignore[attr-defined]
+                    self._close_coroutine(task.get_coro())
+        finally:
+            asyncio._set_running_loop(outer_loop)
         self._tasks.clear()
         self.close()
 
