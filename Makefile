@@ -86,15 +86,15 @@ $(VENV)/.compiled: $(VENV)/.wheel
 test: ## every feature, on real servers that the tests start themselves. PROCESSES=1: one by one
 	@echo "The tests take about 13 minutes on two cores, and a first run a minute more to install and compile."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
-	$(BIN)/pytest -n $(PROCESSES) --suite default --durations-folder build/durations/$@
+	$(BIN)/pytest -n $(PROCESSES) --suite default --durations-folder=build/durations/$@
 
 test-extended: ## what CI runs besides `make test`: further clusters, fault trials, examples and random cases
 	@echo "The extended tests take about 27 minutes on two cores."
 	@$(MAKE) --no-print-directory $(VENV)/.compiled
-	$(BIN)/pytest -n $(PROCESSES) --suite extended --hypothesis-profile extended --durations-folder build/durations/$@
+	$(BIN)/pytest -n $(PROCESSES) --suite extended --hypothesis-profile extended --durations-folder=build/durations/$@
 
 unit: $(VENV)/.wheel ## for the edit loop: no servers, few random examples, under two minutes
-	$(BIN)/pytest -q -n 3 --suite unit --hypothesis-profile quick --durations-folder build/durations/$@ tests/unit tests/contract
+	$(BIN)/pytest -q -n 3 --suite unit --hypothesis-profile quick --durations-folder=build/durations/$@ tests/unit tests/contract
 
 integration: $(VENV)/.wheel ## the part of `make test` that uses real servers
 	$(BIN)/pytest -q tests/integration tests/faults
