@@ -19,6 +19,8 @@ from fluvial.transport.record_batches import TICK_HEADER
 from support.all_tables import AUTHORS, TOPICS, Event, random_event
 
 STEP_SECONDS = 0.1
+# A request for each event would keep three brokers busy with a whole core.
+LINGER_MS = 1_000
 DUPLICATES = 0.1
 LONGEST_DELAY_MS = 10 * MINUTE_MS
 # After this time, even the windows of months have closed.
@@ -39,6 +41,7 @@ class SteadyProducer(threading.Thread):
                 "bootstrap.servers": settings.kafka.brokers,
                 "partitioner": "murmur2_random",
                 "enable.idempotence": True,
+                "linger.ms": LINGER_MS,
                 "log_level": 2,
             }
         )
