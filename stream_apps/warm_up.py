@@ -104,6 +104,7 @@ def warm_up(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: WorkerSe
     """Process some generated records of each topic. No server is contacted. Blocking."""
     with announced_compilation(log.info):
         _warm_up_plans(catalog, plans, settings)
+        compile_partitioner()
 
 
 @contextmanager

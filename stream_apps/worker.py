@@ -69,6 +69,8 @@ BUFFERED_BATCHES = 2
 # librdkafka sends a request per partition. With many partitions, rows wait longer, so that requests are not tiny.
 LINGER_MS_PER_PARTITION = 3
 MAX_LINGER_MS = 200
+# At the end of a bounded run, each repartition of a view waits for the records of the one before.
+BOUNDED_VIEW_LINGER_MS = 5
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
 FETCH_BYTES = 2 << 20
 # A change of a view waits for two fetches in each of its topics: that of the record, and that of the mark.
@@ -157,6 +159,7 @@ class Worker:
             read_segments=clients.read_segments,
         )
         self._states: dict[TP, PartitionState] = {}
+        self._linger_ms = min(max(LINGER_MS, LINGER_MS_PER_PARTITION * max(partitions.values())), MAX_LINGER_MS)
         self._publisher: Publisher | None = None
         self._checkpoint_publisher: Publisher | None = None
         self._behind_until = 0.0
@@ -436,8 +439,11 @@ class Worker:
     def prepare_bounded_run(self) -> None:
         """Turn `is_live` off, before the start."""
         self.is_live = False
-        if self._has_views:  # nothing else happens while their marks wait for a fetch
-            self.app.fetch_options = FetchOptions(FETCH_BYTES, wait_ms=BACKLOG_WAIT_MS, longest_wait_ms=BACKLOG_WAIT_MS)
+        if self._has_views:  # nothing else happens while their marks are on their way
+            self.app.fetch_options = FetchOptions(
+                FETCH_BYTES, min_bytes=1, wait_ms=BACKLOG_WAIT_MS, longest_wait_ms=BACKLOG_WAIT_MS
+            )
+            self._linger_ms = BOUNDED_VIEW_LINGER_MS
 
     @property
     def stages(self) -> dict[TP, PartitionStage]:
@@ -553,9 +559,8 @@ class Worker:
 
     async def _ensure_publisher(self) -> Publisher:
         if self._publisher is None:
-            linger_ms = min(max(LINGER_MS, LINGER_MS_PER_PARTITION * max(self._partitions.values())), MAX_LINGER_MS)
             # Gapless: a tick must not overtake records that failed before it.
-            publisher = self._clients.publisher(self._kafka, gapless=True, linger_ms=linger_ms)
+            publisher = self._clients.publisher(self._kafka, gapless=True, linger_ms=self._linger_ms)
             self._publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._publisher
 

@@ -21,7 +21,8 @@ from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress
 
-POLL_SECONDS = 0.02
+# As in `fluvial.run.together`, which would also load the sink.
+POLL_SECONDS = 0.01
 
 
 async def main(settings: Settings) -> None:

@@ -32,8 +32,8 @@ log = logging.getLogger(__name__)
 
 POLL_SECONDS = 0.2
 # The offsets of this process are known without a request, so they are checked more often.
-OWN_POLL_SECONDS = 0.05
-OWN_POLLS_PER_REPORT = 20
+OWN_POLL_SECONDS = 0.01
+OWN_POLLS_PER_REPORT = 100
 # While the worker has so many records of a pipeline left to read, the sink collects its rows.
 BACKFILL_RECORDS = 200_000
 
