@@ -3,7 +3,7 @@
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
+from fluvial.columnar.records import U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 
 
 def column_to_arrow(column: Column) -> pa.Array:
@@ -30,6 +30,8 @@ def spans_to_arrow(spans: Spans, kind: pa.DataType | None = None) -> pa.Array:
     shift = spans.start - offsets[:-1]
     if n and offsets[-1] and (shift == shift[0]).all():  # one after the other, as parsers and encoders write them
         data = spans.buffer[shift[0] : shift[0] + offsets[-1]].copy()
+    elif offsets[-1] and (np.diff(shift[width > 0]) >= 0).all():  # in order, as decoders find them
+        data = _drop_gaps(spans.take(width > 0))
     else:
         # The bytes of row i are at start[i], start[i] + 1, …: one index per byte, computed as a running sum.
         data = spans.buffer[np.repeat(shift, width) + np.arange(offsets[-1])]
@@ -37,6 +39,14 @@ def spans_to_arrow(spans: Spans, kind: pa.DataType | None = None) -> pa.Array:
     return pa.Array.from_buffers(
         kind or pa.large_string(), n, [bitmap, pa.py_buffer(offsets), pa.py_buffer(data)], int((~valid).sum())
     )
+
+
+def _drop_gaps(spans: Spans) -> U8:
+    """Return the bytes of ascending spans that do not overlap. For Arrow, they are every second string of the buffer."""
+    bounds = np.column_stack([spans.start, spans.start + spans.length]).astype(np.int64, copy=False).ravel()
+    buffers = [None, pa.py_buffer(bounds), pa.py_buffer(np.ascontiguousarray(spans.buffer))]
+    with_gaps = pa.Array.from_buffers(pa.large_binary(), len(bounds) - 1, buffers)
+    return np.frombuffer(with_gaps.take(np.arange(0, len(bounds), 2)).buffers()[2], np.uint8)
 
 
 def _one(array: pa.Array | pa.ChunkedArray) -> pa.Array:

@@ -21,6 +21,9 @@ EVERY_PARTITION = range(2**31)
 # 0001-01-01T00:00Z: earlier times cannot be formatted, and much earlier ones overflow the numbers of windows.
 EARLIEST_MS = -62_135_596_800_000
 
+# A call in Python takes less time than a further copy of such a string.
+LONG_STRING_BYTES = 16 << 10
+
 
 @dataclass(frozen=True, slots=True)
 class Spans:
@@ -54,6 +57,8 @@ class Spans:
         """Return all strings as bytes, for one pass. Those that are made on demand reuse the same memory."""
         if len(self) == 0:
             return []
+        if self.length.sum() > LONG_STRING_BYTES * len(self):
+            return map(self.bytes_at, range(len(self)))
         low = self.start.min()
         end = self.start + self.length
         text = self.buffer[low : end.max(initial=0)].tobytes()

@@ -24,7 +24,13 @@ from fluvial.columnar.strings import compact_strings
 from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
 from fluvial.transport.partitioner import NO_KEY, partition_for
-from fluvial.transport.producer import ProducerOptions, ProducerThread, ReportCallback, describe_timeout
+from fluvial.transport.producer import (
+    RECORDS_PER_TURN,
+    ProducerOptions,
+    ProducerThread,
+    ReportCallback,
+    describe_timeout,
+)
 
 # What is known about a topic expires: it may get more partitions, and brokers forget a producer that is idle for a day.
 METADATA_SECONDS = 300.0
@@ -76,10 +82,13 @@ class GaplessProducerThread(ProducerThread):
         for rows in filter(len, runs.values()):
             callbacks += [None] * (len(rows) - 1)
             callbacks.append(self._new_callback(chunk, len(rows)))
-        records = records.take(np.concatenate(list(runs.values())))
-        # Strings that are adjacent in their buffer become bytes without a loop in Python.
-        records = replace(records, keys=compact_strings(records.keys), values=compact_strings(records.values))
-        self._produce(chunk, records, callbacks)
+        order = np.concatenate(list(runs.values()))
+        # In parts, so that their copies are small and stay in the processor's cache.
+        for first in range(0, len(order), RECORDS_PER_TURN):
+            part = records.take(order[first : first + RECORDS_PER_TURN])
+            # Strings that are adjacent in their buffer become bytes without a loop in Python.
+            part = replace(part, keys=compact_strings(part.keys), values=compact_strings(part.values))
+            self._produce(chunk, part, callbacks[first : first + RECORDS_PER_TURN])
 
     def _send_and_wait(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         """Return when some records are acknowledged. No others of their chunk may be in flight."""
@@ -125,7 +134,9 @@ def _partition_keys(keys: Spans, count: int) -> I64:
 
 def _group_rows(partitions: I64) -> dict[int, I64]:
     """Return the row numbers of each partition, in order."""
-    rows = np.argsort(partitions, kind="stable")
+    # NumPy has a radix sort only for 16 bits, which is several times as fast.
+    narrow = partitions.astype(np.int16)
+    rows = np.argsort(narrow if (narrow == partitions).all() else partitions, kind="stable")
     starts = np.flatnonzero(np.diff(partitions[rows])) + 1
     return {int(partitions[run[0]]): run for run in np.split(rows, starts)}
 

@@ -40,9 +40,10 @@ def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterat
     for partition in np.flatnonzero(np.bincount(targets)).tolist():
         numbers = np.flatnonzero(targets == partition)
         for first in range(0, len(numbers), ROWS_PER_STREAM):
-            stream = serialize_rows(changes.take(numbers[first : first + ROWS_PER_STREAM])).to_pybytes()
+            stream = serialize_rows(changes.take(numbers[first : first + ROWS_PER_STREAM]))
             for begin in range(0, len(stream), PIECE_BYTES):
-                yield Piece(partition, stream[begin : begin + PIECE_BYTES], begin + PIECE_BYTES >= len(stream))
+                end = min(begin + PIECE_BYTES, len(stream))
+                yield Piece(partition, stream[begin:end].to_pybytes(), end == len(stream))
 
 
 class Receiver:
@@ -51,7 +52,7 @@ class Receiver:
     def __init__(self) -> None:
         # By exchange and sender: the offset and sequence of the last record, and the pieces of an incomplete stream.
         self._newest: dict[tuple[int, int], tuple[int, int]] = {}
-        self._incomplete: dict[tuple[int, int], bytes] = {}
+        self._incomplete: dict[tuple[int, int], list[bytes]] = {}
 
     def receive(self, records: EventColumns, rows: I64) -> tuple[list[tuple[int, pa.Buffer]], int]:
         """Return the streams that some records complete, each with its exchange, and how many records were repeated."""
@@ -66,21 +67,21 @@ class Receiver:
                 repeated += 1
                 continue
             self._newest[node, sender] = (offset, sequence)
-            stream = self._incomplete.pop((node, sender), b"") + (records.spans("rows").bytes_at(row) or b"")
+            pieces = [*self._incomplete.pop((node, sender), []), records.spans("rows").bytes_at(row) or b""]
             if is_last:
-                streams.append((node, pa.py_buffer(stream)))
+                streams.append((node, pa.py_buffer(b"".join(pieces))))
             else:
-                self._incomplete[node, sender] = stream
+                self._incomplete[node, sender] = pieces
         return streams, repeated
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         newest = np.array([(*origin, *place) for origin, place in self._newest.items()], np.int64).reshape(-1, 4)
-        pieces = {
-            f"incomplete.{node}.{sender}": np.frombuffer(stream, np.uint8)
-            for (node, sender), stream in self._incomplete.items()
+        streams = {
+            f"incomplete.{node}.{sender}": np.frombuffer(b"".join(pieces), np.uint8)
+            for (node, sender), pieces in self._incomplete.items()
         }
-        return {"newest": newest, **pieces}
+        return {"newest": newest, **streams}
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
@@ -89,4 +90,4 @@ class Receiver:
         }
         for name, stream in part_of("incomplete", arrays).items():
             node, sender = map(int, name.split("."))
-            self._incomplete[node, sender] = stream.tobytes()
+            self._incomplete[node, sender] = [stream.tobytes()]

@@ -10,6 +10,7 @@ from confluent_kafka import Consumer, TopicPartition
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
+from fluvial.transport.producer import RECORDS_PER_TURN
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER
 from support.mock_kafka import MockKafka, mock_kafka
@@ -52,6 +53,14 @@ async def published_while_away(publisher: Publisher, until: Delivery) -> int:
             count += 1
             await asyncio.sleep(0.02)
     return count
+
+
+async def test_records_of_several_turns_keep_their_order(kafka: MockKafka) -> None:
+    values = [b"%d" % number for number in range(2 * RECORDS_PER_TURN + 10)]
+    async with Publisher(kafka.settings, gapless=True) as publisher:
+        await (await publisher.publish(TOPIC, None, spans_from_strings(values), partition=0))
+
+    assert log_of(kafka) == values
 
 
 async def test_no_record_follows_an_unacknowledged_one(kafka: MockKafka) -> None:
