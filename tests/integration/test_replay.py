@@ -20,7 +20,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
-from fluvial.stream_apps.checkpoints.store import CheckpointStore
+from fluvial.stream_apps.checkpoints.store import CheckpointFollower
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
 from fluvial.transport.admin import KafkaAdmin
@@ -166,22 +166,22 @@ def live(deployment: Deployment) -> Iterator[None]:
 
 
 def test_replay_takes_from_the_ledger_where_keys_are_forgotten(deployment: Deployment, monkeypatch) -> None:
-    read_ledgers = CheckpointStore.ledgers
+    read_manifests = CheckpointFollower.poll
     new_driver = groups.new_driver
     offsets = set()
 
     def read_with_offsets(*arguments: Any) -> Any:
-        ledgers = read_ledgers(*arguments)
-        for _, ledger in ledgers.values():
-            ledger[deployment.pipeline.name] |= {"forgets_from": 16, "forgets_until": 32}
-        return ledgers
+        manifests = read_manifests(*arguments)
+        for manifest in manifests.values():
+            manifest.ledger[deployment.pipeline.name] |= {"forgets_from": 16, "forgets_until": 32}
+        return manifests
 
     def note_offsets(task: Any) -> Any:
         offsets.update(task.forgetting.values())
         return new_driver(task)
 
     monkeypatch.setattr(forgetting, "FORGET_EVERY_OFFSETS", 16)
-    monkeypatch.setattr(CheckpointStore, "ledgers", read_with_offsets)
+    monkeypatch.setattr(CheckpointFollower, "poll", read_with_offsets)
     monkeypatch.setattr(groups, "new_driver", note_offsets)
     assert deployment.replay(lateness="declared", into="forgets").tally.unchanged
     assert offsets == {(16, 32)}

@@ -248,7 +248,7 @@ class ReplayRun:
         )
         decoder = Decoder(self._catalog.schema_of(self._pipeline.source), registry)
         erased = await asyncio.to_thread(erased_for, settings, self._catalog, self._pipeline)
-        forgetting = await asyncio.to_thread(read_forgetting, settings, plan)
+        forgetting = await asyncio.to_thread(read_forgetting, settings, plan, record.worker_generation)
         sizes = {
             partition: end - start
             for partition, (start, end) in plan.stretches.items()

@@ -12,7 +12,7 @@ from fluvial.stream_apps.validation import take_batch
 
 
 class ForgettingClock:
-    """Forgets the same keys of one partition as the worker."""
+    """Forgets the keys of one partition like a worker with some offsets."""
 
     def __init__(self, clock: Aggregation, offsets: ForgettingOffsets) -> None:
         self._clock = clock

@@ -24,7 +24,7 @@ class ReplayTask:
         upstream_partitions: of a rekeyed topic.
         first_offset: that of the oldest record that the log still has; see `Baselines`.
         exported: the aggregates whose states the rows also have, because rollups merge them.
-        forgetting: of the partitions in which the worker forgets keys.
+        forgetting: of the partitions in which the worker may forget keys.
     """
 
     pipeline: PlannedPipeline
