@@ -3,6 +3,7 @@
 Only the rows of views, the extents of forgotten keys, and the logs and tables themselves, may grow with the events for ever.
 """
 
+import math
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -27,8 +28,9 @@ IDENTITIES_OF_DAYS = {
     "site_day": ("iot.readings", 3 * (HOUR_MS + MINUTE_MS)),
     "store_day": (shop.ORDERS, 25 * HOUR_MS + MINUTE_MS),
 }
-# 24 B for each of the 120,000 visits of an hour, and for their late events.
-FORGOTTEN_KEYS_BYTES = 4 * MB
+EXTENT_BYTES = 24
+# Each visit leaves an extent, and so may each delayed ping. One in a hundred is delayed, on average.
+EXTENTS_PER_PING = 1 / visits.PINGS_PER_VISIT + 0.02
 # A visit stays for its window, the idle timeout and a quarter of that, and the horizon is rounded to a window.
 _RECENT_VISITS = (2 * MINUTE_MS + visits.IDLE_MS * 5 // 4) // (visits.PING_MS * visits.PINGS_PER_VISIT)
 # Idle keys may outnumber the recent ones by 16,384, and are only counted every 65,536 records. An hour brings 120,000.
@@ -139,7 +141,7 @@ def _find_part(array: StateArray, events: Events, now_ms: int) -> tuple[str, int
     if view := _view_of(array):
         return f"state of {view}", most_view_bytes(events, [view])
     if array.name == "repairs.forgotten.keys":
-        return f"forgotten keys of {component}", FORGOTTEN_KEYS_BYTES
+        return f"forgotten keys of {component}", EXTENT_BYTES * math.ceil(EXTENTS_PER_PING * len(events[visits.PINGS]))
     if array.name == "windows.identities" and component in IDENTITIES_OF_DAYS:
         topic, lifetime_ms = IDENTITIES_OF_DAYS[component]
         count = sum(now_ms - event["event_time"] <= lifetime_ms for event in events[topic])

@@ -14,6 +14,7 @@ from support.repairs import SteppedWorker
 from support.trials.ceilings import TIME_INDEX_BYTES, StateArray, measure_state, steady_bytes
 from support.trials.levels import Levels
 from support.trials.shop import ORDERS
+from support.trials.visits import PINGS
 
 
 @pytest.fixture
@@ -56,12 +57,14 @@ def test_windows_of_an_hour_neither_look_like_a_leak_nor_hide_one(start, leak_pe
         (StateArray("store_day", "windows.identities", 55_000), "identities of store_day"),
         (StateArray("sensor_hour", "windows.identities", 5_000_000), "state of sensor_hour"),
         (StateArray("visit_minute", "windows.keys", 0, rows=120_000), "visit_minute"),
+        (StateArray("visit_minute", "repairs.forgotten.keys", 24_000), None),
+        (StateArray("visit_minute", "repairs.forgotten.keys", 27_000), "forgotten keys of visit_minute"),
         (StateArray("machine_runs", "windows.events", 0, rows=72_000), "machine_runs"),
         (StateArray("city_riders", "input.0.0", 2_000_000), "state of city_riders"),
     ],
 )
 def test_one_sample_over_a_ceiling_is_reported(array, excess, levels):
-    events = {ORDERS: [{"event_time": 0}] * 1_000}
+    events = {ORDERS: [{"event_time": 0}] * 1_000, PINGS: [{"event_time": 0}] * 3_000}
     levels.add_usages(0.5, measure_state([array], events, now_ms=0))
     levels.add_usages(0.6, measure_state([array._replace(bytes=0, rows=0)], events, now_ms=0))
 
