@@ -1,6 +1,7 @@
 """Arrow arrays and Python values → the columns of SQL tables. Values that do not fit are marked row by row."""
 
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC
@@ -18,6 +19,7 @@ from fluvial.columnar.arrow_columns import mask_of
 from fluvial.columnar.columns import take_or_null
 from fluvial.columnar.records import Column, Doubles
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, store_scalar
+from fluvial.producers.convert.time_formats import AUTO, parse_formatted
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import (
     MIXED,
@@ -36,6 +38,7 @@ from fluvial.producers.event_topics import EventField, sql_field
 from fluvial.producers.files.rejections import InvalidRows
 
 NOT_FINITE = r"(?i)^[+-]?(nan|inf|infinity)$"
+_ISO_DATE = re.compile(r"\d{4}-\d\d-\d\d")
 
 
 def convert_field(
@@ -69,6 +72,8 @@ class _Conversion:
         field = sql_field(self.where, sql_type)
         if sql_type.members:
             return column_of(self._store_nested(self._as_values(cells)), sql_type)
+        if sql_type.name == "DATE" and self.rules.time_format is not None:
+            cells = _rewrite_dates(self._as_values(cells), self.rules.time_format)
         if field.kind == "typed":
             column = column_of(self._apply(store_scalar, self._as_values(cells)), sql_type)
         elif field.kind == "number":
@@ -151,6 +156,22 @@ class _Conversion:
             numbers.valid[is_special] = ~coded_null(specials, self.nulls)
             numbers.values[is_special] = np.where(numbers.valid[is_special], specials, 0.0)
         return numbers
+
+
+def _rewrite_dates(values: Sequence[Any], time_format: str) -> list[Any]:
+    """Return values in which the dates in a format are in ISO 8601. All others stay, also those with a time of day."""
+    written = list({value for value in values if isinstance(value, str | bytes)})
+    texts = [value.decode(errors="replace") if isinstance(value, bytes) else value for value in written]
+    if time_format == AUTO and all(map(_ISO_DATE.fullmatch, texts)):  # the usual case needs no search for a pattern
+        return list(values)
+    # JSON can have halves of surrogate pairs, which Arrow refuses.
+    parsed = parse_formatted(
+        pa.array([text.encode(errors="replace") for text in texts], pa.large_string()), time_format
+    )
+    times = parsed.micros.astype("datetime64[us]")
+    days = times.astype("datetime64[D]")
+    dates = {written[i]: str(days[i]) for i in np.flatnonzero(parsed.found & parsed.local & (times == days))}
+    return [dates.get(value, value) if isinstance(value, str | bytes) else value for value in values]
 
 
 def _copy_container(value: Any, sql_type: SqlType) -> list[Any] | dict[str, Any]:

@@ -504,15 +504,15 @@ def is_measure(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSepar
     """Whether the texts of a column are measures with a decimal separator; see `hold_numbers`."""
     if decimal is None and has_thousands_with_points(texts) is not None:
         return False
-    return hold_numbers(_plain_texts(texts, nulls, decimal), nulls)
+    return hold_numbers(plain_number_texts(texts, nulls, decimal), nulls)
 
 
 def count_numbers(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSeparator | None) -> int:
     """Return how many texts are numbers with a decimal separator."""
-    return sum(map(is_quoted_number, _plain_texts(texts, nulls, decimal)))
+    return sum(map(is_quoted_number, plain_number_texts(texts, nulls, decimal)))
 
 
-def _plain_texts(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSeparator | None) -> Sequence[str]:
+def plain_number_texts(texts: Sequence[str], nulls: Sequence[str], decimal: DecimalSeparator | None) -> Sequence[str]:
     """Return the numbers of a column with a decimal point, and "?" for those with other separators."""
     if not decimal or not texts:
         return [text.replace("−", "-") for text in texts]

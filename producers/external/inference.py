@@ -1,6 +1,7 @@
 """Suggest an event and its mapping for a sample of records. Pure."""
 
 import re
+import unicodedata
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -352,11 +353,16 @@ def try_on_sample(converter: Converter, batches: Sequence[RecordColumns]) -> str
 
 def new_field_name(path: str, other_names: Sequence[str]) -> str:
     """Return a name for Avro that no other field has."""
-    name = re.sub(r"[^A-Za-z0-9_]+", "_", path).strip("_") or "field"
+    name = re.sub(r"[^A-Za-z0-9_]+", "_", remove_accents(path)).strip("_") or "field"
     name = f"field_{name}" if name[0].isdigit() else name
     while any(other.lower() == name.lower() for other in other_names):
         name += "_2"
     return name
+
+
+def remove_accents(text: str) -> str:
+    """Return "Zahler" for "Zähler"."""
+    return "".join(c for c in unicodedata.normalize("NFKD", text.replace("ß", "ss")) if not unicodedata.combining(c))
 
 
 def split_words(path: str) -> list[str]:

@@ -70,6 +70,9 @@ def _check_reasons(source: SourceFile, rejected: Sequence[RejectedLine], lines: 
 
 def _check_thousands(source: SourceFile, chunk: Chunk, plan: ImportPlan) -> None:
     columns = {VALUE: chunk.columns.get(plan.columns.get(VALUE, "")), **{m.metric: m.cells for m in chunk.melted}}
+    for f in plan.fields:
+        if f.sql_type is not None and (f.kind in ("number", "integer") or f.sql_type.is_decimal):
+            columns[f.name] = chunk.columns.get(plan.columns.get(f.name, ""))
     for name, cells in columns.items():
         if cells is None or not is_text(cells.type):
             continue

@@ -31,6 +31,7 @@ from fluvial.producers.files.suggest.sample import Sample
 
 # Stands in a command for a zone that only the user knows.
 UNKNOWN_ZONE = "ZONE"
+ASSUMED_UTC = "The times have no zone. If they are local, replace UTC with their zone, such as Europe/Berlin."
 MAX_SEARCHED_CHUNKS = 16
 _ZONE_CELL = re.compile(rf"{ZONE_NAME.pattern}|[A-Z]{{2,4}}T|UTC|(UTC|GMT)?[+-]\d\d?(:?\d\d)?")
 _UTC_NAME = re.compile(r"(?<![a-z])(utc|gmt)(?![a-z])", re.IGNORECASE)
@@ -272,6 +273,4 @@ def _with_zone(choice: TimeChoice, sample: Sample, sources: Sequence[SourceFile]
         return assume(
             UNKNOWN_ZONE, f"The times are local: replace {UNKNOWN_ZONE} with their zone, such as Europe/Berlin."
         )
-    return assume(
-        "UTC", "The times have no zone. If they are local, replace UTC with their zone, such as Europe/Berlin."
-    )
+    return assume("UTC", ASSUMED_UTC)

@@ -1,6 +1,6 @@
 """``fluvial import``: publish events from files."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import tzinfo
 from functools import partial
 from pathlib import Path
@@ -9,6 +9,18 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from fluvial.cli.console import file_progress, progress
+from fluvial.cli.file_options import (
+    DecimalOption,
+    DelimiterOption,
+    EncodingOption,
+    ExplodeOption,
+    HeaderLineOption,
+    MemberOption,
+    NullOption,
+    SheetOption,
+    TimeFormatOption,
+    list_given_options,
+)
 from fluvial.cli.options import ConstantsOption, any_path, directory, warn_without_effect
 from fluvial.cli.sql import sql
 
@@ -76,27 +88,10 @@ def import_(
         Literal["auto", "s", "ms", "us", "ns"],
         typer.Option(help="Unit of epoch numbers; auto infers it from their size."),
     ] = "auto",
-    time_format: Annotated[
-        str,
-        typer.Option(
-            help="Form of the times: day-first, month-first, spreadsheet (day numbers), or a pattern as %d.%m.%Y %H:%M.",
-        ),
-    ] = "auto",
-    decimal: Annotated[
-        Literal[".", ","] | None,
-        typer.Option(help="Decimal separator; the other one then separates thousands. [default: only a point]"),
-    ] = None,
-    null: Annotated[
-        list[str] | None,
-        typer.Option(help="A text that means null in numbers and times, instead of NA, null, - and others."),
-    ] = None,
-    explode: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="PATH",
-            help="Read each item of a list as a row. Lists side by side: A,B or their object. Repeat it for inner lists.",
-        ),
-    ] = None,
+    time_format: TimeFormatOption = "auto",
+    decimal: DecimalOption = None,
+    null: NullOption = None,
+    explode: ExplodeOption = None,
     time_columns: Annotated[
         str | None,
         typer.Option(
@@ -121,20 +116,11 @@ def import_(
         Literal["csv", "ndjson", "parquet", "spreadsheet", "avro", "arrow", "line-protocol", "html", "senml"] | None,
         typer.Option("--format", help="File format. [default: detected]"),
     ] = None,
-    member: Annotated[
-        str | None,
-        typer.Option(metavar="PATTERN", help="Files to read in folders and archives, e.g. '*.csv'. [default: all]"),
-    ] = None,
-    sheet: Annotated[
-        str | None, typer.Option(help="Sheet of a spreadsheet. [default: the first one with a table]")
-    ] = None,
-    delimiter: Annotated[str | None, typer.Option(help="Separator of a CSV file. [default: detected]")] = None,
-    encoding: Annotated[
-        str | None, typer.Option(help="Encoding of a text file, e.g. cp1250. [default: detected]")
-    ] = None,
-    header_line: Annotated[
-        int | None, typer.Option(min=1, help="Line of the column names in a table. [default: detected]")
-    ] = None,
+    member: MemberOption = None,
+    sheet: SheetOption = None,
+    delimiter: DelimiterOption = None,
+    encoding: EncodingOption = None,
+    header_line: HeaderLineOption = None,
     event: Annotated[str | None, typer.Option(help="The event of a topic that no pipeline reads.")] = None,
     key: Annotated[
         str | None, typer.Option(help="Field of the record key. [default: the pipelines' first key field]")
@@ -188,8 +174,6 @@ def import_(
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog
 
-    if delimiter is not None and len(delimiter.encode()) != 1:
-        raise typer.BadParameter("one character", param_hint="--delimiter")
     if drop_flags and decimal == ",":
         raise typer.BadParameter("it would remove the decimals of --decimal ,", param_hint="--drop-flags")
     warn_without_effect({"--no-backfill": not backfill}, "because workers repair the windows of late events")
@@ -242,7 +226,7 @@ def import_(
         plan = import_plan(into, request, sources)
     except ImportFileError as e:
         if not (maps or constants or melt or hashes):
-            command = ["fluvial", "import", topic, *map(str, files), *_given_options(context)]
+            command = ["fluvial", "import", topic, *map(str, files), *list_given_options(context, "--dry-run")]
             _suggest(e, into, command, inputs, options, request)
         raise
     for note in plan.notes:
@@ -310,19 +294,6 @@ def _suggest(
         return
     if suggestions := suggest_options(files, options, request, partial(import_plan, into)):
         error.hint = f"{suggestion_text(command, suggestions)}\n\nOr {error.hint}"
-
-
-def _given_options(context: typer.Context) -> Iterator[str]:
-    """Yield the options of the command line that differ from their defaults, so that a suggestion can repeat them."""
-    for parameter in context.command.params:
-        value, name = context.params.get(parameter.name or ""), parameter.opts[0]
-        if not name.startswith("--") or name == "--dry-run" or value is None or value == parameter.default:
-            continue
-        if isinstance(value, bool):
-            yield name if value else parameter.secondary_opts[0]
-            continue
-        for text in map(str, value if isinstance(value, list | tuple) else [value]):
-            yield from (f"{name}={text}",) if text.startswith("-") else (name, text)
 
 
 def parse_pairs(option: str, texts: Sequence[str]) -> dict[str, str]:

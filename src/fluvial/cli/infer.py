@@ -3,11 +3,24 @@
 import json
 import re
 import shlex
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
+from fluvial.cli.file_options import (
+    DecimalOption,
+    DelimiterOption,
+    EncodingOption,
+    ExplodeOption,
+    HeaderLineOption,
+    MemberOption,
+    NullOption,
+    SheetOption,
+    TimeFormatOption,
+    list_given_options,
+)
 from fluvial.cli.import_ import parse_zone_option, print_findings
 from fluvial.cli.options import existing_file, is_file_name, warn_without_effect
 from fluvial.cli.settings import settings_for
@@ -15,6 +28,8 @@ from fluvial.cli.settings import settings_for
 if TYPE_CHECKING:
     from fluvial.declare.views import SqlTable
     from fluvial.producers.external.inference import Suggestion
+    from fluvial.producers.files.import_plan import ImportRequest
+    from fluvial.producers.files.source_files import SourceFile
 
 SAMPLED_RECORDS = 1_000
 
@@ -25,6 +40,7 @@ def register(app: typer.Typer) -> None:
 
 
 def infer(
+    context: typer.Context,
     topic: Annotated[
         str,
         typer.Argument(
@@ -39,19 +55,45 @@ def infer(
         str | None, typer.Option(metavar="ZONE", help="The zone of times that have none, e.g. Europe/Berlin.")
     ] = None,
     sql: Annotated[bool, typer.Option("--sql", help="For a topic, print SQL instead of Python.")] = False,
+    time_format: TimeFormatOption = "auto",
+    decimal: DecimalOption = None,
+    null: NullOption = None,
+    explode: ExplodeOption = None,
+    member: MemberOption = None,
+    sheet: SheetOption = None,
+    delimiter: DelimiterOption = None,
+    encoding: EncodingOption = None,
+    header_line: HeaderLineOption = None,
 ) -> None:
     """Write a table and a first view for your file or topic.
 
     Reads a sample, and prints a declaration to start from. For a topic without --sql, that is a Python file with a pipeline.
     What you should check is printed to standard error. Nothing is written to Kafka, and a file needs no servers.
+    The options from --time-format on are for files, as in `fluvial import`.
 
     Example: fluvial infer readings.csv > views.sql
     Example: fluvial infer orders --sql > views.sql
     """
     if is_file_name(topic):
+        from fluvial.producers.convert.time_formats import check_format
+        from fluvial.producers.convert.times import TimeRules
+        from fluvial.producers.convert.values import DEFAULT_NULLS
+        from fluvial.producers.files.formats import ReadOptions, open_sources
+        from fluvial.producers.files.import_plan import ImportRequest
+        from fluvial.producers.files.input_files import input_files
+        from fluvial.producers.files.text_files import check_encoding
+
         warn_without_effect({"--sample": sample != SAMPLED_RECORDS}, "for a file")
-        _infer_file(existing_file(topic), timezone)
+        path = existing_file(topic)
+        times = TimeRules(parse_zone_option(timezone) if timezone else None, time_format=check_format(time_format))
+        request = ImportRequest(times=times, decimal=decimal, nulls=DEFAULT_NULLS if null is None else tuple(null))
+        encoding = None if encoding is None else check_encoding(encoding)
+        options = ReadOptions(None, delimiter, encoding, header_line, sheet, decimal, tuple(explode or ()))
+        sources = open_sources(input_files([path], member), options)
+        _infer_file(path, sources, request, list(list_given_options(context, "--sample", "--sql")))
         return
+    if file_option := next(list_given_options(context, "--sample", "--sql", "--timezone"), None):
+        raise typer.BadParameter(f"it is for files, and {topic} is taken for a topic", param_hint=file_option)
     import asyncio
 
     from fluvial.avro.registry import Registry
@@ -81,33 +123,22 @@ def infer(
             typer.echo(f"note: {note}", err=True)
 
 
-def _infer_file(path: Path, timezone: str | None) -> None:
-    from fluvial.producers.convert.times import TimeRules
-    from fluvial.producers.files.formats import ReadOptions, open_sources
-    from fluvial.producers.files.import_plan import ImportRequest
-    from fluvial.producers.files.input_files import input_files
-    from fluvial.producers.files.source_files import ImportFileError
-    from fluvial.producers.files.suggest.tables import ASSUMED_ZONE, infer_table
+def _infer_file(
+    path: Path, sources: Sequence["SourceFile"], request: "ImportRequest", given_options: Sequence[str]
+) -> None:
+    from fluvial.producers.files.suggest.tables import infer_table
 
     name = _as_name(path.name.partition(".")[0])
-    request = ImportRequest(times=TimeRules(parse_zone_option(timezone) if timezone else None))
-    sources = open_sources(input_files([path], None), ReadOptions())
     print_findings(sources)
     inferred = infer_table(name, sources, request)
-    import_command = shlex.join(["fluvial", "import", name, str(path)])
-    if inferred is None:
-        raise ImportFileError(
-            f"{path} has neither a column of unambiguous times nor a unique one, and a table needs one of them",
-            hint=f"`{import_command} --dry-run` suggests a table too, and has options such as --time-format",
-        )
     table = inferred.table
     measures = [column.name for column in table.columns if column.type.partition("(")[0] in ("DOUBLE", "DECIMAL")]
     typer.echo(_format_statements(table, name, table.key, next(iter(measures), None)), nl=False)
-    if ASSUMED_ZONE in inferred.options:
-        typer.echo("Note: the times have no zone. Replace UTC below if they are local times.", err=True)
-    options = [*inferred.options, *([shlex.quote(f"--timezone={timezone}")] if timezone else [])]
+    for note in inferred.notes:
+        typer.echo(f"Note: {note}", err=True)
+    import_command = shlex.join(["fluvial", "import", name, str(path), *given_options])
     typer.echo("Check the types and keys. With this in views.sql, run:\n  fluvial up views.sql", err=True)
-    typer.echo(f"  {' '.join([import_command, *options])} --show {_view_name(table, name)}", err=True)
+    typer.echo(f"  {' '.join([import_command, *inferred.options])} --show {_view_name(table, name)}", err=True)
 
 
 def sql_text(suggestion: "Suggestion") -> str:
@@ -191,7 +222,9 @@ def _table_name(suggestion: "Suggestion") -> str:
 
 
 def _as_name(text: str) -> str:
-    return re.sub(r"\W", "_", text, flags=re.ASCII).lower().lstrip("_0123456789")[:40] or "events"
+    from fluvial.producers.external.inference import remove_accents
+
+    return re.sub(r"\W", "_", remove_accents(text), flags=re.ASCII).lower().lstrip("_0123456789")[:40] or "events"
 
 
 def _view_name(table: "SqlTable", name: str) -> str:

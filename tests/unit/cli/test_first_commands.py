@@ -36,6 +36,24 @@ def test_inferred_table_accepts_the_suggested_import(commands: Commands, name: s
     assert "choose from" in commands.run(*arguments, "--show=other", code=2).err
 
 
+def test_import_repeats_the_options_of_infer_and_adds_the_detected_ones(commands: Commands) -> None:
+    text = "Stadt;Datum;Zeit;Größe;fällig\nŁódź;01/03/2026;10:15;1.234,5;02/04/2026\nŁódź;02/03/2026;11:00;7,25;\n"
+    (commands.folder / "a.csv").write_text(text, encoding="cp1250")
+    inferred = commands.run("infer", "a.csv", "--encoding=cp1250", "--time-format=day-first", "--timezone=-04:00")
+    (commands.folder / "views.sql").write_text(inferred.out)
+    LocalCluster(commands.folder / ".fluvial").store_declarations("views.sql")
+    names, row, *_ = commands.run(*shlex.split(inferred.err.splitlines()[-1])[1:], "--dry-run").out.splitlines()
+    assert names.split() == ["Stadt", "Datum", "Zeit", "Grosse", "fallig", "event_time"]
+    assert row.split() == ["Łódź", "2026-03-01", "10:15:00", "1234.5", "2026-04-02", "2026-03-01T14:15:00.000000Z"]
+
+
+def test_import_stops_at_points_that_may_separate_thousands(commands: Commands) -> None:
+    (commands.folder / "a.csv").write_text("k;weight\n1;1.200\n2;950\n")
+    (commands.folder / "views.sql").write_text("CREATE TABLE t (k INT PRIMARY KEY, weight DOUBLE)")
+    LocalCluster(commands.folder / ".fluvial").store_declarations("views.sql")
+    assert "1.200 in weight could be 1200" in commands.run("import", "t", "a.csv", "--dry-run", code=1).err
+
+
 def test_file_without_time_or_key_is_refused(commands: Commands) -> None:
     (commands.folder / "a.csv").write_text("name,value\na,1.5\na,2.5\n")
     assert "nor a unique one" in commands.run("infer", "a.csv", code=1).err

@@ -63,7 +63,7 @@ def test_types_key_and_time_follow_from_the_sample() -> None:
         "zip": "string",
         "gift": "boolean",
         "tags": {"type": "array", "items": "string"},
-        "gr_e": "double",
+        "grosse": "double",
         "key": "string",
     }
     topic = suggestion.topic
