@@ -25,7 +25,7 @@ RUN /opt/uv/bin/uv pip install --python /opt/fluvial --no-cache --compile-byteco
     --extra cloud --extra mysql --extra otel --extra protobuf -r pyproject.toml
 
 FROM packages AS build
-COPY README.md ./
+COPY README.md LICENSE ./
 COPY src src
 COPY schemas schemas
 COPY producers producers
