@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fluvial._released import locate_released_modules
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 __path__.append(locate_released_modules(__name__))
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
