@@ -65,6 +65,7 @@ class _Suite:
         catalog = load_catalog(settings)
         self._input_topics = [table.topic for table in catalog.tables.values()]
         load.provision(settings, catalog)
+        compile_all(catalog)
         bench.echo(f"filling {self._topic_prefix}*")
         self._tables = asyncio.run(_publish_events(settings, catalog, bench.sizes.nexmark_events))
 
@@ -73,7 +74,6 @@ class _Suite:
             catalog = load_catalog(settings)
             [view] = catalog.views
             load.provision(settings, catalog)
-            compile_all(catalog)
             command = [sys.executable, str(Path(__file__).with_name("measured_views.py")), settings.model_dump_json()]
             # The worker exits without deleting the files of its view.
             output = processes.call(command, self._bench.log(f"nexmark-{name}"), {**ENVIRONMENT, "TMPDIR": folder})
