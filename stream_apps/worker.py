@@ -57,7 +57,7 @@ from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
-from fluvial.transport.publisher import LINGER_MS, Delivery, Publisher, traceparents
+from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS, Delivery, Publisher, traceparents
 from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
@@ -71,6 +71,8 @@ LINGER_MS_PER_PARTITION = 3
 MAX_LINGER_MS = 200
 # At the end of a bounded run, each repartition of a view waits for the records of the one before.
 BOUNDED_VIEW_LINGER_MS = 5
+# A view may publish a row for each event. So many keep requests full; further ones wait as columns, which take less memory.
+VIEW_RECORDS_IN_FLIGHT_PER_PARTITION = 8_000
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
 FETCH_BYTES = 2 << 20
 # A change of a view waits for two fetches in each of its topics: that of the record, and that of the mark.
@@ -559,8 +561,14 @@ class Worker:
 
     async def _ensure_publisher(self) -> Publisher:
         if self._publisher is None:
+            max_in_flight = MAX_IN_FLIGHT_RECORDS
+            if self._has_views:
+                partitions = max(self._partitions.values())
+                max_in_flight = min(max_in_flight, VIEW_RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
             # Gapless: a tick must not overtake records that failed before it.
-            publisher = self._clients.publisher(self._kafka, gapless=True, linger_ms=self._linger_ms)
+            publisher = self._clients.publisher(
+                self._kafka, gapless=True, linger_ms=self._linger_ms, max_in_flight=max_in_flight
+            )
             self._publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._publisher
 

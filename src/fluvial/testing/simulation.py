@@ -478,7 +478,9 @@ class Simulation:
         return process
 
     def _clients(self, process: Process) -> Clients:
-        def new_publisher(_: KafkaSettings, *, gapless: bool = False, linger_ms: int = 0) -> Any:
+        def new_publisher(
+            _: KafkaSettings, *, gapless: bool = False, linger_ms: int = 0, max_in_flight: int = 0
+        ) -> Any:
             return SimulatedPublisher(self.kafka, process, gapless=gapless)
 
         return Clients(

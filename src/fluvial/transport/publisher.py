@@ -23,6 +23,7 @@ from fluvial.transport.outgoing import ProducerRecord as ProducerRecord
 from fluvial.transport.producer import CLOSED, ProducerOptions, ProducerThread
 from fluvial.transport.record_batches import header_value
 
+MAX_IN_FLIGHT_RECORDS = 200_000
 MAX_IN_FLIGHT_BYTES = 128 << 20
 TIMEOUT_SECONDS = 120.0
 LINGER_MS = 20
@@ -53,7 +54,7 @@ class Publisher:
         self,
         kafka: KafkaSettings,
         *,
-        max_in_flight: int = 200_000,
+        max_in_flight: int = MAX_IN_FLIGHT_RECORDS,
         gapless: bool = False,
         timeout_seconds: float = TIMEOUT_SECONDS,
         linger_ms: int = LINGER_MS,

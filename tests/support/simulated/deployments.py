@@ -164,7 +164,9 @@ class SimulatedDeployment(Simulation):
         app.topic_ids = dict(self.brokers.topic_ids)
         return app
 
-    def _new_publisher(self, settings: Any, *, gapless: bool = False, linger_ms: int = 0) -> SimulatedPublisher:
+    def _new_publisher(
+        self, settings: Any, *, gapless: bool = False, linger_ms: int = 0, max_in_flight: int = 0
+    ) -> SimulatedPublisher:
         return SimulatedPublisher(self.kafka, current_process(), gapless=gapless)
 
     @contextmanager

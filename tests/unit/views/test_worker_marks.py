@@ -18,6 +18,7 @@ from fluvial.transport.clients import DEFAULT_CLIENTS
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.fetch import batch_of
 from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS
 from support.stages import Stages
 
 SQL = """
@@ -50,6 +51,19 @@ def test_a_view_is_dirty_until_the_mark_of_the_timer_is_read():
 
     stage.process(columns_of("sales", 0, [PlainRecord(1, 0, mark.key, None, mark.headers)], 2))
     assert not asyncio.run(worker.mark_dirty_views())
+
+
+async def test_a_bounded_run_holds_back_neither_marks_nor_many_records():
+    stages = Stages(Declaration.from_sql(SQL))
+    worker = new_worker(stages.deployment, stages.new("sales"))
+
+    worker.prepare_bounded_run()
+    await worker.mark_dirty_views()
+
+    options = worker._clients.publisher.call_args.kwargs
+    assert worker.app.fetch_options.min_bytes == 1
+    assert options["linger_ms"] < LINGER_MS
+    assert options["max_in_flight"] < MAX_IN_FLIGHT_RECORDS
 
 
 @pytest.mark.parametrize(
