@@ -72,6 +72,8 @@ def test_installation_runs_an_example(
         paths = variables.get("PYTHONPATH", "").split(":")
         variables["PYTHONPATH"] = ":".join(path for path in paths if not Path(path).is_relative_to(ROOT))
         variables["PATH"] = f"{venv / 'bin'}:{variables['PATH']}"
+        # On a busy machine, compiling takes longer than the time limit of an example's commands.
+        subprocess.run(["fluvial", "compile"], cwd=folder, env=variables, check=True)
         last_rows = printed_by("sh run.sh", folder, variables).splitlines()[-3:]
         assert "van-1" in "".join(last_rows)
         assert "\n".join(last_rows) in (folder / "README.md").read_text(encoding="utf-8")
