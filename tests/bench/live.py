@@ -5,6 +5,7 @@ at once, shortly after the beginning of an hour.
 """
 
 import asyncio
+import gc
 import time
 from datetime import date, timedelta
 from typing import Any
@@ -225,6 +226,7 @@ async def _run_steps(
         # New series cause work only once, such as their rows in the catalogue.
         await devices.add_series(bench.sizes.live_series)
         await _wait_until_idle(bench, service)
+        gc.freeze()  # a full collection in this process would delay the sender and the polls
         with bench.server_usage() as servers:
             steps = [await devices.run_step(bench.sizes.live_series) for _ in range(bench.sizes.live_minutes)]
     return steps, servers
