@@ -30,7 +30,7 @@ from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_owner, require_expiry
 from fluvial.sinks.waiting_batches import WaitingBatches, slices_by_key
 from fluvial.sinks.writer import CassandraWriter, Urgency
-from fluvial.transport.app import BatchApp, BatchTopic, FetchOptions
+from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import ErasedOffsets, ErasedWindows, erased_rows, select_records
@@ -51,8 +51,6 @@ _T = TypeVar("_T")
 LANES = 2
 FETCH_BYTES = 4 << 20
 BUFFERED_BATCHES = 4
-# Less than that of workers: they have collected these rows already, and batches that wait for a lane are written together.
-LONGEST_WAIT_MS = 200
 HAND_OVER_SECONDS = 10.0
 REGISTRY_RETRY_SECONDS = 5.0
 
@@ -185,7 +183,6 @@ class Sink:
             fetch_bytes=FETCH_BYTES,
             buffered_batches=BUFFERED_BATCHES,
         )
-        self.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_WAIT_MS)
         catalogue = self._catalogue.writer if self._catalogue is not None else None
         self.metrics = SinkMetrics(self.writer, tuple(self._topics), catalogue)
         self.group_metrics = GroupMetrics(self.app)

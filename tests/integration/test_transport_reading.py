@@ -207,10 +207,10 @@ async def test_busy_app_gets_fewer_batches_of_continuous_traffic(
                 spans_ms.append(int(np.ptp(batch.columns().timestamp)))
 
         async with running(app), Publisher(kafka) as publisher, asyncio.timeout(120):
-            while len(spans_ms) < 4 or min(spans_ms[-3:]) < 280:
+            while len(spans_ms) < 4 or min(spans_ms[-3:]) < 350:
                 await publisher.publish_records(topic, [ProducerRecord(None, b"reading")])
                 await asyncio.sleep(0.02)
-    assert sum(span_ms >= 280 for span_ms in spans_ms) >= 3
+    assert sum(span_ms >= 350 for span_ms in spans_ms) >= 3
 
 
 @pytest.mark.extended

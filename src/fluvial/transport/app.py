@@ -100,7 +100,7 @@ class FetchOptions:
     partition_bytes: int
     min_bytes: int = 512 << 10
     wait_ms: int = 100
-    longest_wait_ms: int = 400
+    longest_wait_ms: int = 500
 
     @property
     def request_bytes(self) -> int:

@@ -1,8 +1,8 @@
 """How long a broker collects live records before it answers a fetch.
 
 A batch costs milliseconds at every step, however few records it has. Ten fetches per second for each partition would take most of
-a core. So while records keep arriving, the wait is proportional to the CPU usage of the process, and reaches its limit at a whole
-core. Single records and ticks have the shortest wait: a longer one would not make their batches fewer.
+a core. So while records keep arriving, the wait is proportional to the CPU usage of the process, and reaches its limit at
+`BUSY_SHARE`. Single records and ticks have the shortest wait: a longer one would not make their batches fewer.
 
 In a backlog, fetches hardly wait at all. A broker has one fetch at a time, and one without the partitions whose buffers are full
 would keep them waiting when they have room again.
@@ -12,6 +12,8 @@ import math
 import time
 from collections.abc import Callable, Collection, Hashable
 
+# Of a core. A process that shares busy cores with the servers gets little more, and short waits would add to their load.
+BUSY_SHARE = 0.25
 MEASURED_SECONDS = 1.0
 # Records keep arriving in a partition if it has a batch again within so many waits, plus the time for a request.
 CONTINUOUS_WAITS, REQUEST_SECONDS = 1.5, 0.1
@@ -59,7 +61,7 @@ class FetchPace:
             cpu_seconds = self._cpu_clock()
             share = (cpu_seconds - self._cpu_seconds) / (now - self._measured_from)
             # Only half of the way: a longer wait lowers the share, so whole steps would oscillate.
-            wait_ms = round((self._live_ms + share * self._longest_ms) / 2)
+            wait_ms = round((self._live_ms + share / BUSY_SHARE * self._longest_ms) / 2)
             self._live_ms = min(max(wait_ms, self._shortest_ms), self._longest_ms)
             self._measured_from, self._cpu_seconds = now, cpu_seconds
         if is_continuous:

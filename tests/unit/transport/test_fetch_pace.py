@@ -24,7 +24,7 @@ class Process:
             self.pace.note_fetch(range(4))
 
 
-@pytest.mark.parametrize(("cpu_per_round", "wait_ms"), [(0.01, 100), (0.08, 200), (0.6, 500)])
+@pytest.mark.parametrize(("cpu_per_round", "wait_ms"), [(0.002, 100), (0.02, 200), (0.2, 500), (0.6, 500)])
 def test_wait_is_proportional_to_the_cpu_usage(cpu_per_round: float, wait_ms: int) -> None:
     process = Process()
     process.fetch(50, 0.6)
