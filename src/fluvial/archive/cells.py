@@ -6,7 +6,7 @@ import pyarrow as pa
 from fluvial.columnar.arrow import spans_to_binary
 from fluvial.columnar.records import I64, U8, Mask, RecordColumns, Spans
 from fluvial.compiling import kernel
-from fluvial.transport.record_batches import varint
+from fluvial.transport.record_batches import read_header_count, varint
 
 CREATE_TIME, LOG_APPEND_TIME = "CreateTime", "LogAppendTime"
 HEADER = pa.struct([pa.field("key", pa.string(), nullable=False), pa.field("value", pa.binary())])
@@ -129,7 +129,7 @@ def _longs(column: pa.ChunkedArray) -> I64:
 def _count_headers(buffer: U8, header_start: I64, offsets: np.ndarray) -> int:
     total = 0
     for i in range(len(header_start)):
-        count, _ = varint(buffer, header_start[i])
+        count, _ = read_header_count(buffer, header_start[i])
         total += count
         offsets[i + 1] = total
     return total
@@ -139,7 +139,7 @@ def _count_headers(buffer: U8, header_start: I64, offsets: np.ndarray) -> int:
 def _find_headers(buffer: U8, header_start: I64, spans: I64) -> None:
     row = 0
     for i in range(len(header_start)):
-        count, at = varint(buffer, header_start[i])
+        count, at = read_header_count(buffer, header_start[i])
         for _ in range(count):
             length, at = varint(buffer, at)
             spans[0, row], spans[1, row] = at, length

@@ -21,7 +21,7 @@ from fluvial.transport.gapless import GaplessProducerThread
 from fluvial.transport.outgoing import OutgoingRecords, from_columns, from_records
 from fluvial.transport.outgoing import ProducerRecord as ProducerRecord
 from fluvial.transport.producer import CLOSED, ProducerOptions, ProducerThread
-from fluvial.transport.record_batches import header_value
+from fluvial.transport.record_batches import header_values
 
 MAX_IN_FLIGHT_RECORDS = 200_000
 MAX_IN_FLIGHT_BYTES = 128 << 20
@@ -271,13 +271,12 @@ async def publish_traced(
 
 def traceparents(records: RecordColumns) -> list[str]:
     """Return the distinct traceparents in the headers of records, up to `MAX_LINKS`."""
-    if not len(records):
+    values = header_values(records, TRACEPARENT)
+    if values is None:
         return []
-    # A record without headers has the count 0 there, in one byte.
-    rows = np.flatnonzero(records.value.buffer[records.header_start] != 0)
     found: dict[str, None] = {}
-    for row in rows.tolist():
-        value = header_value(records, row, TRACEPARENT)
+    for row in np.flatnonzero(values.length >= 0).tolist():
+        value = values.bytes_at(row)
         if value is not None:
             found[value.decode("ascii", errors="replace")] = None
             if len(found) == MAX_LINKS:

@@ -463,8 +463,8 @@ def header_values(records: RecordColumns, name: str) -> Spans | None:
 
 def all_headers(records: RecordColumns, row: int) -> list[tuple[str, bytes | None]]:
     """Return copies of a record's headers in order."""
-    buffer, at = records.value.buffer, int(records.header_start[row])
-    count, at = varint(buffer, at)
+    buffer = records.value.buffer
+    count, at = read_header_count(buffer, int(records.header_start[row]))
     headers: list[tuple[str, bytes | None]] = []
     for _ in range(count):
         length, at = varint(buffer, at)
@@ -506,10 +506,21 @@ def varint(buffer: U8, at: int) -> tuple[np.int64, int]:
 
 
 @kernel
+def read_header_count(buffer: U8, header_start: int) -> tuple[np.int64, int]:
+    """Return the number of a record's headers, and the position of the first.
+
+    A record that is not from Kafka has no header section (−1). Reading one there would leave the buffer.
+    """
+    if header_start < 0:
+        return np.int64(0), header_start
+    return varint(buffer, header_start)
+
+
+@kernel
 def _find(buffer: U8, at: int, name: U8) -> tuple[int, int]:
     """Return position and length of the value of the last header with this name; length −1 if it is missing or null."""
     found, found_length = 0, -1
-    count, at = varint(buffer, at)
+    count, at = read_header_count(buffer, at)
     for _ in range(count):
         length, at = varint(buffer, at)
         same = length == len(name)
@@ -537,9 +548,7 @@ def _find_all(buffer: U8, header_start: I64, name: U8, start: I64, length: I64) 
         return False
     start[:first], length[:first] = 0, -1
     for row in range(first, n):
-        start[row], length[row] = 0, -1
-        if header_start[row] >= 0:
-            start[row], length[row] = _find(buffer, header_start[row], name)
+        start[row], length[row] = _find(buffer, header_start[row], name)
     return True
 
 
