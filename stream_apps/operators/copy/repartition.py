@@ -252,8 +252,19 @@ class RowRepartition(_Repartition, Follower):
         no_versions = longs(np.zeros_like(offset), np.zeros(len(offset), np.bool_))
         rows = rows_as_events(aggregated.aggregation.pipeline.key, columns.columns, offset, no_versions)
         final = np.flatnonzero(columns.longs("final").values)
-        final = final[np.lexsort((aggregated.keys[final], start[final], offset[final]))]
+        key_order = self._order_keys(rows, aggregated.keys)
+        final = final[np.lexsort((key_order[final], start[final], offset[final]))]
         self._publish(flow, take_batch(rows, final), _least_next_start(aggregated.aggregation))
+
+    def _order_keys(self, rows: StageBatch, key_ids: I64) -> I64:
+        """Return for each row a number by which to sort those of one offset and start.
+
+        A forgotten key gets a new id unless an alert rule has kept it, and the rules may differ after a crash. So hashes decide
+        once keys are forgotten. Before, ids do, as in the copies that an older release may have left half published.
+        """
+        if self._windows is None or not (forgets_from := self._windows.forgetting.offsets.forgets_from):
+            return key_ids
+        return np.where(rows.offset > forgets_from, rows.events.longs(UPSTREAM_ROW).values, key_ids)
 
     def watches(self, key_ids: I64) -> Mask:
         """Return that it waits for the rows of all keys: any open window holds back the announced time."""

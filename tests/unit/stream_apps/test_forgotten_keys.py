@@ -144,6 +144,19 @@ def test_the_copies_for_a_rollup_do_not_depend_on_batches_and_restarts(seed):
     assert process(stages, log, random.Random(seed))[1] == copies
 
 
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.slow
+def test_the_copies_for_a_rollup_do_not_depend_on_alert_rules(seed):
+    """Otherwise, a worker that crashes amid the copies of a record and restarts with other rules would lose one (R47)."""
+    pipelines = BY_KEY, replace(TOTALS, source=BY_KEY)
+    copies = []
+    for rules in ((), (AlertRule("high", "minutes", Threshold(above=2), "total"),)):
+        stages = Stages(Declaration(pipelines, alerts=rules))
+        copies.append(process(stages, stages.log_of(READINGS.name, churn(seed)), None)[1])
+    assert len(copies[0]) > 100
+    assert copies[0] == copies[1]
+
+
 @pytest.mark.parametrize("window", WINDOWS, ids=str)
 @pytest.mark.slow
 def test_repairs_find_the_events_of_forgotten_keys(window):
