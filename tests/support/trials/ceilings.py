@@ -1,6 +1,7 @@
 """The most memory, disk and state that the endurance run may need. The sizes per item are those of the manual.
 
-Only the rows of views, the extents of forgotten keys, and the logs and tables themselves, may grow with the events for ever.
+Only the rows of views, and the logs and tables themselves, may grow with the events for ever. The extents of forgotten keys
+take eight hours to reach their limit, so their ceiling grows with the events too.
 """
 
 import math

@@ -443,11 +443,46 @@ def test_a_row_of_late_events_is_not_replaced_after_these_were_deleted():
     assert worker.ledger("minutes")["unrepairable"] == 1
 
 
-def test_a_new_key_is_told_from_any_number_of_forgotten_ones():
+def test_a_new_key_is_told_from_many_forgotten_ones():
     keys = forgotten_keys.ForgottenKeys()
     keys.add(np.arange(300_000), np.full(300_000, 10), 7)
     hashes = np.array([0, 0, 300_000])
     assert keys.find_offsets(hashes).least_after(hashes, np.array([9, 10, 9])).tolist() == [7, ENDLESS, ENDLESS]
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_beyond_the_most_extents_every_event_is_still_covered(seed, monkeypatch):
+    monkeypatch.setattr(forgotten_keys, "MOST_EXTENTS", 2_000)
+    offsets = np.arange(20_000)
+    times = offsets + np.random.default_rng(seed).integers(-500, 500, len(offsets))
+    keys = forgotten_keys.ForgottenKeys()
+    for number, part in enumerate(np.split(offsets, 40)):
+        keys.add(part, times[part] + 1, part)
+        state = arrays_of(keys.state(SnapshotBuffer(0)))
+        assert len(state["keys"]) <= 2_000 + forgotten_keys.FEWEST_UNSORTED
+        if number % 7 == 4:
+            keys = forgotten_keys.ForgottenKeys()
+            keys.restore(state)
+    first_offsets = keys.find_offsets(offsets).least_after(offsets, times)
+    assert (first_offsets <= offsets).all()
+    assert (first_offsets[-1_000:] == offsets[-1_000:]).all()
+
+
+@pytest.mark.parametrize(
+    ("first_offset", "sensor", "minute", "expected_sums"),
+    [(0, 3, 3, [3.0]), (50, 3, 3, [1.0]), (50, 999, 34, [2.0]), (50, 999, 5, [])],
+    ids=["in the log", "after retention", "a new key in the time of the extents", "a new key before it"],
+)
+def test_beyond_the_most_extents_no_row_is_partial(first_offset, sensor, minute, expected_sums, monkeypatch):
+    monkeypatch.setattr(forgotten_keys, "MOST_EXTENTS", 30)
+    monkeypatch.setattr(forgotten_keys, "FEWEST_UNSORTED", 0)
+    worker = SteppedWorker(Declaration((COUNTS,)))
+    worker.send([reading(number, (3 + number // 4) * MINUTE_MS) for number in range(200)])
+    worker.first_offset = first_offset
+    worker.send([reading(sensor, minute * MINUTE_MS + 1, 2.0)])
+    worker.repair()
+    assert [row["sum"] for row in worker.tables()["minutes"] if row["sensor_id"] == f"s{sensor}"] == expected_sums
+    assert worker.ledger("minutes")["unrepairable"] == (sum(expected_sums) < 2.0)
 
 
 def test_a_key_that_stays_behind_has_few_extents_which_cover_its_events():

@@ -1,4 +1,4 @@
-"""With the default settings, a key that never returns leaves only 24 bytes, and a session that never ends stops growing.
+"""With the default settings, the state stops growing with keys that never return, and with a session that never ends.
 
 `pytest -s` prints the sizes.
 """
@@ -54,11 +54,11 @@ def measure_state(pipeline: Pipeline, events: int, interval_ms: int, sensor_of: 
     return peaks
 
 
-@pytest.mark.slow
-def test_ten_times_the_usual_number_of_short_lived_keys():
-    peaks = measure_state(SENSOR_MINUTE, 10 * USUAL_KEYS, DAY_MS // 10_000, lambda offsets: offsets)
-    extents_mb = 6 * USUAL_KEYS * 24 / 1e6  # of the keys in the last three fifths (R121)
-    assert peaks[-1] < 1.1 * peaks[1] + extents_mb
+@pytest.mark.extended
+def test_thirty_times_the_usual_number_of_short_lived_keys():
+    """The extents of forgotten keys (R121) fill during the first third."""
+    peaks = measure_state(SENSOR_MINUTE, 30 * USUAL_KEYS, DAY_MS // 10_000, lambda offsets: offsets)
+    assert peaks[-1] < 1.1 * peaks[2]
 
 
 @pytest.mark.slow

@@ -23,12 +23,15 @@ EXTENTS_PER_AGE = 4
 # Sorting waits until the new extents exceed both this number and this share of the others.
 FEWEST_UNSORTED = 1_024
 UNSORTED_SHARE = 0.125
+# Of one pipeline and partition, which is 24 MB. Without a limit, short-lived keys would eventually stop the worker.
+MOST_EXTENTS = 1_000_000
 
 
 class ForgottenKeys:
     """The extents of keys. Any key may also have had events before ``others_closed_through``.
 
-    No key is ever dropped: then a new key could be that one, and its history could not be repaired.
+    Beyond `MOST_EXTENTS`, that time replaces the earliest extents. Repairs of later times are as before. Those of earlier times
+    need all events of their window in Kafka or the archive, because any of them could be the key's own.
     """
 
     def __init__(self, others_closed_through: int = NO_TIME) -> None:
@@ -71,8 +74,8 @@ class ForgottenKeys:
     def restore(self, arrays: Mapping[str, NDArray[Any]]) -> None:
         """Restore what `state` returned."""
         if arrays:
-            self._replace_extents(load_table(arrays, "keys", lambda count: np.zeros(count, EXTENT)))
             self._others_closed_through = int(arrays["others"][0])
+            self._replace_extents(load_table(arrays, "keys", lambda count: np.zeros(count, EXTENT)))
 
     def _all_extents(self) -> Table:
         return np.concatenate([self._sorted, *self._unsorted])
@@ -81,6 +84,14 @@ class ForgottenKeys:
         self._sorted = _merge_neighbours(extents)
         self._unsorted = []
         self._unsorted_count = 0
+        if len(self._sorted) > MOST_EXTENTS:
+            self._drop_earliest(len(self._sorted) - MOST_EXTENTS)
+
+    def _drop_earliest(self, count: int) -> None:
+        times = self._sorted["closed_through"]
+        last_dropped = int(np.partition(times, count - 1)[count - 1])
+        self._others_closed_through = max(self._others_closed_through, last_dropped)
+        self._sorted = self._sorted[times > self._others_closed_through]
 
 
 def _merge_neighbours(extents: Table) -> Table:
