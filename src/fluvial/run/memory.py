@@ -1,15 +1,19 @@
 """Settings of the memory allocator for services that process large batches."""
 
 import ctypes
+import functools
 import os
 import platform
 import sys
+import threading
 
 from fluvial.run.lifecycle import owns_process
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
 # The greatest threshold that glibc accepts.
 LARGEST_HEAP_BLOCK = 32 << 20
+# The next batches take their pages again, so this must be rare.
+TRIM_SECONDS = 30.0
 
 
 def reuse_batch_memory() -> None:
@@ -24,6 +28,24 @@ def reuse_batch_memory() -> None:
         set_option(M_MMAP_THRESHOLD, LARGEST_HEAP_BLOCK)
         set_option(M_TRIM_THRESHOLD, 2 * LARGEST_HEAP_BLOCK)
         _share_heap_with_arrow()
+        _start_trimming()
+
+
+@functools.cache
+def _start_trimming() -> None:
+    threading.Thread(target=_trim_heap_regularly, name="heap-trimmer", daemon=True).start()
+
+
+def _trim_heap_regularly() -> None:
+    """Return free pages to the system.
+
+    By itself, glibc only shrinks the heap from its end. Small blocks that live long prevent that, and the large blocks of
+    batches keep moving to new pages between them. Within an hour, most of a worker's memory would be free, but resident.
+    """
+    trim_heap = ctypes.CDLL(None).malloc_trim
+    never_set = threading.Event()
+    while not never_set.wait(TRIM_SECONDS):
+        trim_heap(ctypes.c_size_t(0))
 
 
 def _share_heap_with_arrow() -> None:

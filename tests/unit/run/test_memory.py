@@ -56,3 +56,27 @@ import pyarrow
 print(pyarrow.default_memory_pool().backend_name)
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "system\n"
+
+
+FRAGMENTING_PROGRAM = """
+import time
+
+import psutil
+
+from fluvial.run import memory
+
+memory.TRIM_SECONDS = 0.05
+memory.reuse_batch_memory()
+process = psutil.Process()
+resident_before = process.memory_info().rss
+batches = [b"x" * (4 << 20) for _ in range(50)]
+del batches[:-1]  # the last one keeps the end of the heap in place
+while process.memory_info().rss > resident_before + (50 << 20):
+    time.sleep(0.01)
+"""
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
+@pytest.mark.slow
+def test_free_memory_inside_the_heap_is_returned() -> None:
+    assert subprocess.run([sys.executable, "-c", FRAGMENTING_PROGRAM], timeout=120, check=False).returncode == 0
