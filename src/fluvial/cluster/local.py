@@ -314,7 +314,17 @@ class LocalCluster:
             try:
                 servers = assemble(state, names, self.directory, report)
                 starter.start_all({name: servers[name] for name in idle})
-                settle(starter, servers)
+                try:
+                    settle(starter, servers)
+                except ClusterError:
+                    # On a busy machine, a node can miss that another has joined. After a restart, each asks all others.
+                    nodes = [name for name in idle if name.startswith("cassandra-")]
+                    if len(nodes) < 2:
+                        raise
+                    report(ProgressStep("cassandra", "the nodes do not see each other, starting them again"))
+                    self._end(nodes)
+                    starter.start_all({name: servers[name] for name in nodes})
+                    settle(starter, servers)
                 self._publish(state)
             except BaseException:
                 starter.aborted.set()

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from fluvial.cluster import ClusterSpec, LocalCluster, ProgressStep
+from fluvial.cluster.local import Starter
 from fluvial.cluster.processes import identify, spawn, terminate
 from fluvial.cluster.servers.base import Launch, NotReadyError, Server
 from fluvial.cluster.state import ClusterState, read_state, write_state
@@ -202,6 +203,22 @@ def test_different_size_needs_new_data(cluster: LocalCluster) -> None:
         older.start()
     larger.wipe()
     assert LocalCluster(cluster.directory).status() == []
+
+
+def test_nodes_that_do_not_see_each_other_are_started_again(cluster: LocalCluster, monkeypatch) -> None:
+    ring = LocalCluster(cluster.directory, replace(SPEC, nodes=3))
+    attempts = []
+
+    def settle_at_second_attempt(*_) -> None:
+        attempts.append(_pids(ring))
+        if len(attempts) == 1:
+            raise ClusterError("the servers are running, but a node sees 2 of 3 nodes")
+
+    monkeypatch.setattr(Starter, "settle", settle_at_second_attempt)
+    ring.start()
+    first, second = attempts
+    assert {name for name in first if first[name] != second[name]} == {"cassandra-1", "cassandra-2", "cassandra-3"}
+    assert all(server.running for server in ring.status())
 
 
 def test_wipe_keeps_other_files(cluster: LocalCluster) -> None:

@@ -113,6 +113,8 @@ class CassandraNode:
             "cassandra.jmx.local.port": self.jmx_port,
             "cassandra.skip_wait_for_gossip_to_settle": 0,
             "cassandra.ring_delay_ms": 1000,
+            # The ring forgets a joining node that is silent for half this time, which by default is only the ring delay.
+            "cassandra.gossip_quarantine_delay_ms": 20_000,
             "cassandra.shutdown_announce_in_ms": 100,
             "cassandra.consistent.rangemovement": "false",
             # `fluvial audit --replicas` reads the local data of each node.
