@@ -513,7 +513,8 @@ def read_header_count(buffer: U8, header_start: int) -> tuple[np.int64, int]:
     """
     if header_start < 0:
         return np.int64(0), header_start
-    return varint(buffer, header_start)
+    count, at = varint(buffer, header_start)
+    return count, at
 
 
 @kernel
