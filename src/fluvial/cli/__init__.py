@@ -179,7 +179,7 @@ def main(arguments: list[str] | None = None) -> None:
     if own_command in COMMANDS_WITH_LITTLE_GARBAGE:
         gc.set_threshold(200_000)
         atexit.register(gc.freeze)
-    if (sys.argv[1:2] if arguments is None else arguments[:1]) in (["worker"], ["run"], ["copier"]):
+    if (sys.argv[1:2] if arguments is None else arguments[:1]) in (["worker"], ["run"], ["copier"], ["sink"]):
         from fluvial.run.memory import reuse_batch_memory
 
         reuse_batch_memory()  # before the check of the servers starts threads

@@ -1,4 +1,4 @@
-"""A worker has one heap, however many threads its clients start. Each further one would keep its own freed memory."""
+"""A worker, sink or copier has one heap, however many threads its clients start. Further ones would keep freed memory."""
 
 import platform
 import subprocess
@@ -33,7 +33,7 @@ main(sys.argv[1:])
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
-@pytest.mark.parametrize("command", ["worker", "run", "copier"])
+@pytest.mark.parametrize("command", ["worker", "run", "copier", "sink"])
 @pytest.mark.slow
 def test_threads_of_the_first_clients_get_no_heaps(command: str, tmp_path) -> None:
     done = subprocess.run(
