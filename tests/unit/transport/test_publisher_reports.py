@@ -91,8 +91,10 @@ async def test_records_that_the_producer_rejects_are_reported(publisher: Publish
 async def test_temporary_errors_are_retried(kafka: MockKafka, publisher: Publisher, code: int) -> None:
     kafka.answer_with_errors(INIT_PRODUCER_ID, KafkaError.COORDINATOR_LOAD_IN_PROGRESS)
     kafka.answer_with_errors(PRODUCE, code, code)
-    await (await publisher.publish(TOPIC, KEYS, KEYS))
-    assert sorted(m.key() for m in read_to_end(kafka.settings, TOPIC, 2)) == sorted(KEYS.tolist())
+    # The mock stores a second request that waits on the connection that it closes. Unlike Kafka, it also stores the repetition.
+    keys = KEYS[:1] if code == KafkaError._TRANSPORT else KEYS
+    await (await publisher.publish(TOPIC, keys, keys))
+    assert sorted(m.key() for m in read_to_end(kafka.settings, TOPIC, 2)) == sorted(keys.tolist())
 
 
 @pytest.mark.parametrize(
