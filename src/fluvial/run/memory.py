@@ -6,19 +6,14 @@ import os
 import platform
 import sys
 import threading
-import time
-from pathlib import Path
 
 from fluvial.run.lifecycle import owns_process
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # from malloc.h
 # The greatest threshold that glibc accepts.
 LARGEST_HEAP_BLOCK = 32 << 20
-# The heap is trimmed after this time, or as soon as the process has grown by this much. The next batches take their pages
-# again, so that growth is more than the batches of a backlog need.
+# The next batches take their pages again, so this must be rare.
 TRIM_SECONDS = 10.0
-TRIM_GROWTH_BYTES = 256 << 20
-CHECK_SECONDS = 0.2
 
 
 def reuse_batch_memory() -> None:
@@ -46,25 +41,11 @@ def _trim_heap_regularly() -> None:
 
     By itself, glibc only shrinks the heap from its end. Small blocks that live long prevent that, and the large blocks of
     batches keep moving to new pages between them. Within an hour, most of a worker's memory would be free, but resident.
-    After a rebalance, they can move through hundreds of megabytes between two regular trims.
     """
     trim_heap = ctypes.CDLL(None).malloc_trim
     never_set = threading.Event()
-    while True:
-        deadline = time.monotonic() + TRIM_SECONDS
-        most_bytes = _measure_resident_bytes() + TRIM_GROWTH_BYTES
-        while time.monotonic() < deadline and _measure_resident_bytes() < most_bytes:
-            never_set.wait(CHECK_SECONDS)
+    while not never_set.wait(TRIM_SECONDS):
         trim_heap(ctypes.c_size_t(0))
-
-
-def _measure_resident_bytes() -> int:
-    """Return 0 where the system does not tell, so that only the time counts."""
-    try:
-        resident_pages = int(Path("/proc/self/statm").read_bytes().split()[1])
-    except OSError:
-        return 0
-    return resident_pages * os.sysconf("SC_PAGESIZE")
 
 
 def _share_heap_with_arrow() -> None:

@@ -59,29 +59,24 @@ print(pyarrow.default_memory_pool().backend_name)
 
 
 FRAGMENTING_PROGRAM = """
-import sys
 import time
 
 import psutil
 
 from fluvial.run import memory
 
-memory.TRIM_SECONDS, growth_mb = map(float, sys.argv[1:])
+memory.TRIM_SECONDS = 0.05
 memory.reuse_batch_memory()
 process = psutil.Process()
 resident_before = process.memory_info().rss
 batches = [b"x" * (4 << 20) for _ in range(50)]
 del batches[:-1]  # the last one keeps the end of the heap in place
 while process.memory_info().rss > resident_before + (50 << 20):
-    block_outside_heap = b"x" * (int(growth_mb) << 20)
-    time.sleep(memory.CHECK_SECONDS)
-    del block_outside_heap
+    time.sleep(0.01)
 """
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc")
-@pytest.mark.parametrize(("trim_seconds", "growth_mb"), [(0.05, 0), (3600, 300)], ids=["regularly", "after-growth"])
 @pytest.mark.slow
-def test_free_memory_inside_the_heap_is_returned(trim_seconds: float, growth_mb: int) -> None:
-    command = [sys.executable, "-c", FRAGMENTING_PROGRAM, str(trim_seconds), str(growth_mb)]
-    assert subprocess.run(command, timeout=120, check=False).returncode == 0
+def test_free_memory_inside_the_heap_is_returned() -> None:
+    assert subprocess.run([sys.executable, "-c", FRAGMENTING_PROGRAM], timeout=120, check=False).returncode == 0
