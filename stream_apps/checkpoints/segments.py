@@ -33,6 +33,8 @@ DIRECTORY = ":segments"
 # Before compression. It is part of the format.
 PIECE_BYTES = 512 << 10
 IN_FLIGHT_BYTES = 16 << 20
+# Each reader of the checkpoint topic buffers 50 MB and more. After a rebalance, all states want to read at once.
+MAX_CONCURRENT_READS = 2
 _LINK = b"|@"
 _ENTRY = b"segment|"
 
@@ -146,6 +148,7 @@ class SegmentStore:
         self._read_segments = read_segments
         self._numbers = count()
         self._inventories: dict[int, _Inventory] = {}
+        self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
         # A recovery that a rebalance has interrupted does not download these again.
         self._downloaded = WeakValueDictionary[str, Immutable]()
 
@@ -174,8 +177,12 @@ class SegmentStore:
         await _write_keys(publisher, self._checkpoint_topic, uploads.partition, links, b"1")
         # From the start of the topic, because here no deletion may be missed.
         inventory = self._inventories[uploads.partition] = _Inventory(self._read_checkpoints, uploads.partition)
-        uploads.forget_unlinked(await asyncio.to_thread(inventory.read_keys))
+        uploads.forget_unlinked(await self._read_keys(inventory))
         uploads.by_segment.update({one: upload for one, upload in adopted.items() if one in uploads.by_segment})
+
+    async def _read_keys(self, inventory: _Inventory) -> set[bytes]:
+        async with self._read_slots:
+            return await asyncio.to_thread(inventory.read_keys)
 
     async def _upload(self, publisher: Publisher, uploads: Uploads, owner: str, segments: Sequence[Immutable]) -> None:
         writer = owner.rpartition("|")[2]
@@ -210,7 +217,7 @@ class SegmentStore:
         """Delete the segments without links, of all states that share a partition of the topics with this one."""
         partition = uploads.partition
         inventory = self._inventories.setdefault(partition, _Inventory(self._read_checkpoints, partition))
-        keys = await asyncio.to_thread(inventory.read_keys)
+        keys = await self._read_keys(inventory)
         uploads.forget_unlinked(keys)
         links = set(filter(is_link, keys))
         entries = sorted(keys - links - {_ENTRY + link.partition(_LINK)[2] for link in links})

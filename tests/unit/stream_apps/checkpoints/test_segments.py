@@ -2,12 +2,13 @@
 
 import asyncio
 import random
+from collections import Counter
 from functools import partial
 
 import pytest
 
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.checkpoints.segments import SegmentInMemory, segment_topic
+from fluvial.stream_apps.checkpoints.segments import MAX_CONCURRENT_READS, SegmentInMemory, segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
 
 HERE = StateId("readings", 0, 0)
@@ -86,6 +87,31 @@ def test_segment_is_uploaded_once_through_rebalances_and_takeovers(kafka):
     assert kafka.uploaded_pieces == 4
     assert len(kafka.pieces()) == 3
     assert Owner(kafka).content() == b"acd"
+
+
+def test_states_that_are_handed_over_together_take_turns_to_read_the_topic(kafka, monkeypatch):
+    places = [StateId("readings", partition, 0) for partition in range(8)]
+    for place in places:
+        Owner(kafka, place).write(1, "a")
+    store = Owner(kafka).store
+    snapshots = store.load(places)
+    reads = Counter()
+
+    async def call_and_count_reads(function, *arguments):
+        is_read = function.__name__ == "read_keys"
+        reads["open"] += is_read
+        reads["most"] = max(reads["most"], reads["open"])
+        await asyncio.sleep(0)
+        reads["open"] -= is_read
+        return function(*arguments)
+
+    async def hand_over():
+        await asyncio.gather(*(store.write(kafka, place, 2, snapshots[place]) for place in places))
+
+    monkeypatch.setattr(asyncio, "to_thread", call_and_count_reads)
+    asyncio.run(hand_over())
+    assert reads["most"] == MAX_CONCURRENT_READS
+    assert [Owner(kafka, place).content() for place in places] == [b"a"] * len(places)
 
 
 def test_records_stay_small_with_large_and_with_many_segments(kafka):
