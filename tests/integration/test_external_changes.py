@@ -1,5 +1,6 @@
 """`fluvial plan` and `fluvial apply` after a change of an external topic."""
 
+import itertools
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -11,10 +12,12 @@ from confluent_kafka import TopicPartition
 
 from fluvial.diagnostics import failpoints
 from fluvial.producers.external.names import copier_id, position_topic
+from fluvial.producers.external.positions import read_position
 from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.messages import write_records
+from fluvial.transport.transactions import TransactionalPublisher
 from fluvial.verify.oracle.comparison import read_table
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import configured, separate_deployment
@@ -227,6 +230,28 @@ def test_a_running_service_continues_the_new_copy_and_an_outdated_copier_stands_
         until(lambda: len(shop.copied_keys()) >= 16, 120)
         assert len(shop.copied_keys()) == 16
         assert (outdated.poll(), current.poll()) == (None, None)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("options", "orders"), [((), 8), (("--keep-copies",), 10)], ids=["new-copy", "kept-copy"])
+def test_a_copier_that_takes_over_does_not_fail_the_change(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, options: Sequence[str], orders: int
+) -> None:
+    is_fenced = itertools.cycle([True, False])
+
+    async def read_position_and_get_fenced(kafka, topic):
+        if next(is_fenced):
+            async with TransactionalPublisher(kafka, copier_id(kafka, topic)):
+                pass
+        return await read_position(kafka, topic)
+
+    shop.send([9])
+    shop.run()
+    shop.declare(where={"status": "real"})
+    monkeypatch.setattr("fluvial.run.recopying.read_position", read_position_and_get_fenced)
+    shop.run("apply", "--yes", *options)
+    assert shop.rows("orders") == [(9, orders)]
+    assert shop.plan() == {}
 
 
 JOINED = """

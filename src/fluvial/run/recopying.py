@@ -17,6 +17,7 @@ from fluvial.correct.rebuild.reach import now_ms
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, Topic
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.errors import PublishError
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Converter, new_converter
 from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, announce_copied, publish_portion
@@ -166,9 +167,28 @@ def _new_publisher(settings: Settings, topic: str) -> TransactionalPublisher:
 
 
 async def _update_position(settings: Settings, topic: str, update: Callable[[Position], Position]) -> None:
-    async with _new_publisher(settings, topic) as publisher:
-        position = await read_position(settings.kafka, topic)
-        if position is None:
-            raise ChangeError(f"{position_topic(topic)} has lost its records meanwhile", hint="run `fluvial plan`")
-        await publisher.publish_records(position_topic(topic), [update(position).as_record()])
-        await publisher.commit()
+    """Store an updated position. Until that is committed, any copier that starts or takes over fences the transaction."""
+    deadline = time.monotonic() + STOP_SECONDS
+    updated = None
+    while True:
+        publisher = _new_publisher(settings, topic)
+        try:
+            async with publisher:
+                position = await read_position(settings.kafka, topic)
+                if position is None:
+                    raise ChangeError(
+                        f"{position_topic(topic)} has lost its records meanwhile", hint="run `fluvial plan`"
+                    )
+                if position != updated:  # the previous attempt may have been committed
+                    updated = update(position)
+                    await publisher.publish_records(position_topic(topic), [updated.as_record()])
+                    await publisher.commit()
+                return
+        except PublishError:
+            if not publisher.is_fenced:
+                raise
+        if time.monotonic() > deadline:
+            raise UnfinishedError(
+                f"copiers of {topic} keep interrupting the change of its position",
+                hint="stop them; then run `fluvial apply` again",
+            )
