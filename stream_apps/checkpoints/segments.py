@@ -149,6 +149,9 @@ class SegmentStore:
         self._numbers = count()
         self._inventories: dict[int, _Inventory] = {}
         self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
+        # By partition: when its last read from the start began, as one of `_moments`, and the keys that it found.
+        self._complete_reads: dict[int, tuple[int, set[bytes]]] = {}
+        self._moments = count()
         # A recovery that a rebalance has interrupted does not download these again.
         self._downloaded = WeakValueDictionary[str, Immutable]()
 
@@ -175,14 +178,21 @@ class SegmentStore:
         links = [upload.link for upload in adopted.values()]
         uploads.links.update(links)
         await _write_keys(publisher, self._checkpoint_topic, uploads.partition, links, b"1")
-        # From the start of the topic, because here no deletion may be missed.
-        inventory = self._inventories[uploads.partition] = _Inventory(self._read_checkpoints, uploads.partition)
-        uploads.forget_unlinked(await self._read_keys(inventory))
+        uploads.forget_unlinked(await self._read_keys_from_start(uploads.partition))
         uploads.by_segment.update({one: upload for one, upload in adopted.items() if one in uploads.by_segment})
 
-    async def _read_keys(self, inventory: _Inventory) -> set[bytes]:
+    async def _read_keys_from_start(self, partition: int) -> set[bytes]:
+        """Return the keys without missing a deletion. One read serves all callers that were waiting when it began."""
+        asked_at = next(self._moments)
         async with self._read_slots:
-            return await asyncio.to_thread(inventory.read_keys)
+            began_at, keys = self._complete_reads.get(partition, (-1, set()))
+            if began_at < asked_at:
+                began_at = next(self._moments)
+                inventory = _Inventory(self._read_checkpoints, partition)
+                keys = await asyncio.to_thread(inventory.read_keys)
+                self._inventories[partition] = inventory
+                self._complete_reads[partition] = began_at, keys
+            return keys
 
     async def _upload(self, publisher: Publisher, uploads: Uploads, owner: str, segments: Sequence[Immutable]) -> None:
         writer = owner.rpartition("|")[2]
@@ -217,7 +227,8 @@ class SegmentStore:
         """Delete the segments without links, of all states that share a partition of the topics with this one."""
         partition = uploads.partition
         inventory = self._inventories.setdefault(partition, _Inventory(self._read_checkpoints, partition))
-        keys = await self._read_keys(inventory)
+        async with self._read_slots:
+            keys = await asyncio.to_thread(inventory.read_keys)
         uploads.forget_unlinked(keys)
         links = set(filter(is_link, keys))
         entries = sorted(keys - links - {_ENTRY + link.partition(_LINK)[2] for link in links})

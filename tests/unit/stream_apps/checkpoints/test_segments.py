@@ -89,7 +89,7 @@ def test_segment_is_uploaded_once_through_rebalances_and_takeovers(kafka):
     assert Owner(kafka).content() == b"acd"
 
 
-def test_states_that_are_handed_over_together_take_turns_to_read_the_topic(kafka, monkeypatch):
+def test_states_that_are_handed_over_together_share_few_reads_of_the_topic(kafka, monkeypatch):
     places = [StateId("readings", partition, 0) for partition in range(8)]
     for place in places:
         Owner(kafka, place).write(1, "a")
@@ -99,6 +99,7 @@ def test_states_that_are_handed_over_together_take_turns_to_read_the_topic(kafka
 
     async def call_and_count_reads(function, *arguments):
         is_read = function.__name__ == "read_keys"
+        reads["all"] += is_read
         reads["open"] += is_read
         reads["most"] = max(reads["most"], reads["open"])
         await asyncio.sleep(0)
@@ -111,7 +112,21 @@ def test_states_that_are_handed_over_together_take_turns_to_read_the_topic(kafka
     monkeypatch.setattr(asyncio, "to_thread", call_and_count_reads)
     asyncio.run(hand_over())
     assert reads["most"] == MAX_CONCURRENT_READS
+    assert reads["all"] <= 2 * MAX_CONCURRENT_READS
     assert [Owner(kafka, place).content() for place in places] == [b"a"] * len(places)
+
+
+def test_a_read_from_before_a_link_does_not_confirm_it(kafka):
+    former = Owner(kafka)
+    former.write(1, "a")
+    former.store.renew(HERE)
+    former.write(2, "a")
+    successor = Owner(kafka)
+    for offset in (3, 4, 5):
+        successor.write(offset, "x")
+    former.store.renew(HERE)
+    former.write(9, "a")
+    assert Owner(kafka).content() == b"a"
 
 
 def test_records_stay_small_with_large_and_with_many_segments(kafka):
