@@ -25,6 +25,7 @@ from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
 from fluvial.transport.partitioner import NO_KEY, partition_for
 from fluvial.transport.producer import (
+    POLL_SECONDS,
     RECORDS_PER_TURN,
     ProducerOptions,
     ProducerThread,
@@ -34,6 +35,7 @@ from fluvial.transport.producer import (
 
 # What is known about a topic expires: it may get more partitions, and brokers forget a producer that is idle for a day.
 METADATA_SECONDS = 300.0
+REASON_SECONDS = 1.0
 
 # These only follow another error, which has the reason.
 _CONSEQUENCES = frozenset({KafkaError._PURGE_QUEUE, KafkaError._PURGE_INFLIGHT, KafkaError._FATAL})
@@ -60,6 +62,21 @@ class GaplessProducerThread(ProducerThread):
     def expire(self, chunk: DeliveryChunk) -> None:
         """Stop, so that no later record overtakes the chunk."""
         self.stop(describe_timeout(chunk.delivery.topic, self._options.timeout_seconds))
+
+    def _serve(self) -> None:
+        try:
+            super()._serve()
+        except KafkaException as e:
+            if e.args[0].code() == KafkaError._GAPLESS_GUARANTEE:
+                self._wait_for_reason()
+            raise
+
+    def _wait_for_reason(self) -> None:
+        """Wait for the report of the rejected batch, which librdkafka queues only after the fatal error."""
+        deadline = time.monotonic() + REASON_SECONDS
+        while self._stop_reason is None and len(self._client) and time.monotonic() < deadline:
+            with contextlib.suppress(KafkaException):
+                self._client.poll(POLL_SECONDS)
 
     def _send(self, chunk: DeliveryChunk, records: OutgoingRecords) -> None:
         name = chunk.delivery.topic

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Iterator
 
 import numpy as np
 import pytest
-from confluent_kafka import KafkaError, Message, Producer
+from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
-from fluvial.transport import producer
+from fluvial.transport import gapless, producer
 from fluvial.transport.bulk import BulkPublisher
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import ProducerRecord, Publisher
@@ -113,6 +113,22 @@ async def test_nothing_is_published_after_a_fatal_error(
     assert publisher.broken.is_set()
     with pytest.raises(PublishError, match=f"any more: .*{reason}"):
         await publisher.publish(TOPIC, KEYS, KEYS)
+
+
+async def test_a_gapless_publisher_names_a_reason_that_is_reported_after_the_fatal_error(
+    kafka: MockKafka, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class ProducerWithEarlyFatalError(Producer):
+        def flush(self, *_):
+            raise KafkaException(KafkaError(KafkaError._GAPLESS_GUARANTEE, fatal=True))
+
+    monkeypatch.setattr(producer, "Producer", ProducerWithEarlyFatalError)
+    monkeypatch.setattr(gapless, "REASON_SECONDS", 60.0)
+    kafka.answer_with_errors(INIT_PRODUCER_ID, KafkaError.COORDINATOR_LOAD_IN_PROGRESS)
+    kafka.answer_with_errors(PRODUCE, KafkaError.INVALID_RECORD)
+    async with Publisher(kafka.settings, gapless=True) as publisher:
+        with pytest.raises(PublishError, match="a compacted topic rejects"):
+            await (await publisher.publish_records(TOPIC, [ProducerRecord(None, b"tick", partition=0)]))
 
 
 async def test_only_records_for_an_unknown_partition_fail(kafka: MockKafka, publisher: Publisher) -> None:
