@@ -62,8 +62,8 @@ def init(
 ) -> None:
     """Create and verify topics, schemas and tables.
 
-    Missing objects are created, existing ones are never altered, so the command can be repeated. Differences from the
-    declaration are reported with a fix; the exit code is then 1.
+    Missing objects are created, so the command can be repeated. Existing ones are only altered where Kafka would delete what
+    views need, such as the rows of a changing table. Other differences are reported with a fix; the exit code is then 1.
 
     `--rights show` prints kafka-acls commands and CQL statements, and needs no server.
 
@@ -122,8 +122,8 @@ def _create_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]
 
 def _print_text(report: "ProvisioningReport", quiet: bool) -> None:
     for f in report.findings:
-        if f.state == "created" and not quiet:
-            typer.echo(f"created  {f.kind} {f.name}")
+        if f.state in ("created", "altered") and not quiet:
+            typer.echo(f"{f.state}  {f.kind} {f.name}")
     if not quiet:
         _print_notes(report)
     for f in report.findings:
@@ -131,7 +131,8 @@ def _print_text(report: "ProvisioningReport", quiet: bool) -> None:
             message = f"{f.kind} {f.name}: {d.setting} is {d.found}, declared {d.declared}"
             typer.echo(f"differs  {message}; to fix: {d.hint}")
     created, verified, differ = (report.count(state) for state in ("created", "verified", "differs"))
-    typer.echo(f"{created} created, {verified} verified, {differ} differ from what is declared.")
+    altered = f"{report.count('altered')} altered, " if report.count("altered") else ""
+    typer.echo(f"{created} created, {altered}{verified} verified, {differ} differ from what is declared.")
 
 
 def _print_notes(report: "ProvisioningReport") -> None:

@@ -20,8 +20,9 @@ from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
 from fluvial.provision import Finding, SettingDifference
 from fluvial.provision.deployment import declared_migrations
+from fluvial.provision.retention import find_short_retentions
 from fluvial.provision.tables import ensure_keyspace, missing_tables, table_spec, verify_table
-from fluvial.provision.topics import ensure_topics, topic_specs
+from fluvial.provision.topics import ensure_topics, required_retentions, topic_specs
 from fluvial.query import describe_table, describe_tables, known_keys
 from fluvial.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
 from fluvial.settings import Settings
@@ -134,6 +135,8 @@ def _kafka(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
         yield Advice("error", "topics", f"{reason.message}{more}", "services cannot read or write it", reason.hint)
     present = [s for s in specs if s.name in known.topics]
     yield from _findings("topics", ensure_topics(admin.client, present, TIMEOUT_SECONDS))
+    for short in find_short_retentions(admin, required_retentions(catalog, settings.kafka, settings.worker.group)):
+        yield Advice("warning", "topics", f"topic {short.topic}: {short.problem}", short.risk, short.hint)
     lacking = [
         name
         for name in (s.name for s in present)

@@ -115,6 +115,11 @@ class Catalog:
         plans = self.plans(names)
         return tuple(topic for name, topic in self.event_topics.items() if topic.source and name in plans)
 
+    @cached_property
+    def changing_topics(self) -> frozenset[str]:
+        """The topics of tables with a primary key. A record of any age can be a current row, so they never expire."""
+        return frozenset(table.topic for table in self.tables.values() if table.primary_key)
+
     @property
     def rekeys(self) -> tuple[PlannedRekey, ...]:
         """What writes each rekeyed topic."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 Kind = Literal["topic", "subject", "keyspace", "migration", "table"]
-State = Literal["created", "verified", "differs"]
+State = Literal["created", "altered", "verified", "differs"]
 
 
 @dataclass(frozen=True, slots=True)

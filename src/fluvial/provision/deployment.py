@@ -9,6 +9,7 @@ from fluvial.declare.topics import Topic
 from fluvial.errors import SchemaError, TransportError
 from fluvial.plan.graph import Catalog, KafkaTopic
 from fluvial.provision import Finding, ProvisioningReport, SettingDifference, compared_finding
+from fluvial.provision.retention import raise_retentions
 from fluvial.provision.tables import (
     CqlSession,
     Migration,
@@ -20,7 +21,7 @@ from fluvial.provision.tables import (
     table_spec,
     verify_table,
 )
-from fluvial.provision.topics import ensure_topics, topic_specs
+from fluvial.provision.topics import ensure_topics, required_retentions, topic_specs
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.admin import KafkaAdmin
@@ -38,8 +39,8 @@ def provision(
 ) -> ProvisioningReport:
     """Create everything that the declared pipelines need; report what was created, is correct or differs.
 
-    Repeatable; existing objects are not changed. Run it from one place at a time, because Cassandra does not order concurrent
-    schema changes.
+    Repeatable; existing objects are not changed, except by `raise_retentions`. Run it from one place at a time, because
+    Cassandra does not order concurrent schema changes.
 
     Raises:
         ProvisioningError: Kafka is unavailable, or a server rejects a request.
@@ -49,7 +50,13 @@ def provision(
     """
     admin = KafkaAdmin.connect(kafka)
     sources = [_source(admin, topic, catalog) for topic in catalog.external_topics()]
-    findings = [*ensure_topics(admin.client, topic_specs(catalog, kafka, worker_group)), *sources]
+    retentions = required_retentions(catalog, kafka, worker_group)
+    alterations = {finding.name: finding for finding in raise_retentions(admin, retentions)}
+    findings = [
+        alterations.get(finding.name, finding) if finding.state == "verified" else finding
+        for finding in ensure_topics(admin.client, topic_specs(catalog, kafka, worker_group))
+    ]
+    findings += sources
     with Registry(registry) as client:
         findings += [_subject(client, topic) for topic in catalog.topics]
     with cassandra_errors(), connected(cassandra, "write") as session:

@@ -33,7 +33,7 @@ from fluvial.transport.erased import ERASED_TOPIC
 
 Resource = Literal["topic", "group", "transactional-id"]
 # Read and Write imply Describe.
-Operation = Literal["Read", "Write", "Create", "Describe", "DescribeConfigs"]
+Operation = Literal["Read", "Write", "Create", "Describe", "DescribeConfigs", "AlterConfigs"]
 
 TIMEOUT_SECONDS = 30.0
 # Consumers that read fixed partitions use these names. They join no group, but librdkafka looks up its coordinator.
@@ -48,6 +48,7 @@ _OPERATIONS = {
     "Create": AclOperation.CREATE,
     "Describe": AclOperation.DESCRIBE,
     "DescribeConfigs": AclOperation.DESCRIBE_CONFIGS,
+    "AlterConfigs": AclOperation.ALTER_CONFIGS,
 }
 
 
@@ -118,7 +119,9 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     # Views are refreshed at marks in all that they read, and repartition through a topic of their own.
     worker_output += [topic for topic, plan in plans.items() if plan.views]
     starts = [kafka.topic(starts_topic(worker))] if marked else []
-    provisioned = [s.name for s in topic_specs(catalog, kafka, worker)]
+    specs = topic_specs(catalog, kafka, worker)
+    provisioned = [spec.name for spec in specs]
+    retained_topics = [spec.name for spec in specs if spec.required_retention]
     copied = catalog.external_topics(settings.worker.pipelines)
     sources, copiers = [t.source.topic for t in copied if t.source], [copier_id(kafka, t.name) for t in copied]
     observed = (
@@ -134,7 +137,11 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     return (
         ServiceRights(
             "init",
-            (_topics(provisioned, "Create", "Describe", "DescribeConfigs"), _topics(sources, "Describe")),
+            (
+                _topics(provisioned, "Create", "Describe", "DescribeConfigs"),
+                _topics(retained_topics, "AlterConfigs"),
+                _topics(sources, "Describe"),
+            ),
             tuple(CqlGrant(p) for p in ("CREATE", "ALTER", "SELECT", "MODIFY")),
         ),
         ServiceRights("gateway", (_topics([*events, *lookups], "Write"),)),
@@ -159,6 +166,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 _topics([*plans, *joined], "Read"),
                 _topics(worker_output, "Write"),
+                *([_topics(retained_topics, "DescribeConfigs")] if retained_topics else []),
                 _topics([checkpoints, *segments, deployment, *starts], "Read", "Write"),
                 _groups([worker], "Read"),
                 _groups([checkpoint_readers, readers["topics"], *([sink] if watched else [])], "Describe"),

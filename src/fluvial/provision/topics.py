@@ -28,14 +28,36 @@ EVENT_BYTES = 1 << 20
 CHECKPOINT_BYTES = 8 << 20
 # Kafka's limit for one request.
 MAX_NEW_PARTITIONS = 10_000
+TOMBSTONE_RETENTION = "delete.retention.ms"
+SIZE_RETENTION = "retention.bytes"
 # They make recoveries quicker and remove old checkpoints sooner. Managed services such as Confluent Cloud reject some of them.
-OPTIONAL = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", "delete.retention.ms", "max.compaction.lag.ms"})
+OPTIONAL = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", TOMBSTONE_RETENTION, "max.compaction.lag.ms"})
 # MSK Serverless has a fixed value for it. It protects data, so it is the last setting to be omitted.
 MIN_INSYNC = "min.insync.replicas"
 UNSET = "unset"
 _REJECTED = (KafkaError.INVALID_CONFIG, KafkaError.POLICY_VIOLATION)
 # Which dead letters were handled, and how: one small record each, kept as long as the dead letters may be.
 HANDLED_DEAD_LETTERS_TOPIC = "fluvial.dead-letters.handled"
+
+
+@dataclass(frozen=True, slots=True)
+class RequiredRetention:
+    """Settings that existing topics get too (`fluvial.provision.retention`), and what happens without them."""
+
+    config: Mapping[str, str]
+    risk: str
+
+
+# Compaction would keep the last record of a key instead of its greatest version, and would remove the marks of views.
+KEEP_ROWS = RequiredRetention(
+    {"cleanup.policy": "delete", "retention.ms": "-1", SIZE_RETENTION: "-1"},
+    "Kafka deletes current rows of this changing table",
+)
+# The key of a segment is never written again, so only its tombstone removes it from a replica.
+KEEP_TOMBSTONES = RequiredRetention(
+    {TOMBSTONE_RETENTION: str(7 * 24 * HOUR_MS)},
+    "a broker that is down for longer keeps deleted segments, including erased rows",
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,6 +68,11 @@ class TopicSpec:
     partitions: int
     replication_factor: int
     config: Mapping[str, str]
+    required_retention: RequiredRetention | None = None
+
+    def with_retention(self, required: RequiredRetention) -> "TopicSpec":
+        """Return it with a required retention."""
+        return replace(self, config={**self.config, **required.config}, required_retention=required)
 
 
 def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tuple[TopicSpec, ...]:
@@ -80,6 +107,8 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
         )
     if catalog.views:
         specs.append(replace(checkpoint_spec, name=f"{checkpoint_spec.name}.segments"))
+    retentions = required_retentions(catalog, kafka, worker_group)
+    specs = [spec.with_retention(retentions[spec.name]) if spec.name in retentions else spec for spec in specs]
     compacted = (
         topic_spec(kafka.topic(name), kafka, {"cleanup.policy": "compact"})
         for name in (deployment_topic(worker_group), HANDLED_DEAD_LETTERS_TOPIC, ERASED_TOPIC)
@@ -89,6 +118,14 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
     position = {"cleanup.policy": "compact", "segment.bytes": str(16 << 20), "delete.retention.ms": str(HOUR_MS)}
     positions = (topic_spec(position_topic(topic.name), kafka, position) for topic in catalog.external_topics())
     return (*specs, *(replace(spec, partitions=1) for spec in (*compacted, *lookups, *positions)))
+
+
+def required_retentions(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> dict[str, RequiredRetention]:
+    """Return what some topics must keep whatever the settings say, by topic."""
+    retentions = dict.fromkeys(sorted(catalog.changing_topics), KEEP_ROWS)
+    if catalog.views:
+        retentions[kafka.topic(f"{worker_group}.checkpoints.segments")] = KEEP_TOMBSTONES
+    return retentions
 
 
 def _lookup_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> list[TopicSpec]:
@@ -107,7 +144,7 @@ def _lookup_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> 
 
 
 def ensure_topics(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: float = 30.0) -> list[Finding]:
-    """Create missing topics and compare the others. Existing topics are never changed.
+    """Create missing topics and compare the others, except for their required retention. Nothing is altered.
 
     Raises:
         ProvisioningError: Kafka is unavailable, or rejects a topic.
@@ -243,7 +280,8 @@ def _create(admin: AdminClient, specs: Sequence[TopicSpec], timeout_seconds: flo
 
 def _settings_to_omit(spec: TopicSpec, reason: str) -> Set[str]:
     """Return the settings to try without: those that the server names, else the optional ones, else `MIN_INSYNC`."""
-    optional, insync = OPTIONAL & spec.config.keys(), {MIN_INSYNC} & spec.config.keys()
+    optional = {*OPTIONAL, SIZE_RETENTION} & spec.config.keys()
+    insync = {MIN_INSYNC} & spec.config.keys()
     return {name for name in optional | insync if name in reason} or optional or insync
 
 
@@ -290,7 +328,7 @@ def _compared(spec: TopicSpec, actual: Any, config: Mapping[str, str]) -> Findin
     notes = []
     for name, declared in sorted(spec.config.items()):
         found = config.get(name, UNSET)
-        if found == declared:
+        if found == declared or (spec.required_retention and name in spec.required_retention.config):
             continue
         if name in OPTIONAL or (name == MIN_INSYNC and (found == UNSET or int(declared) < int(found) <= replicas)):
             notes.append(

@@ -88,7 +88,9 @@ class Application:
             FluvialError: a server or the archive fails, or another run has changed the deployment.
         """
         self._plan.require_applicable()
-        needs_restart = bool(self._plan.notes) or any(change.action != "finish" for change in self._plan.changes)
+        needs_restart = bool(self._plan.notes) or any(
+            change.action not in ("finish", "configure") for change in self._plan.changes
+        )
         for change in self._plan.copies:
             if change.new_copy is None:
                 keep_copy(self._settings, self._catalog, change.topic)

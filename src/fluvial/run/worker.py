@@ -21,6 +21,8 @@ from fluvial.monitoring.health import monitored
 from fluvial.monitoring.servers import require
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
+from fluvial.provision.retention import raise_retentions
+from fluvial.provision.topics import required_retentions
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.repair import DeferredLog
@@ -100,6 +102,8 @@ def building_worker(
     )
     with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
         warming_up = pool.submit(warm_up, catalog, plans, settings.worker)
+        retentions = required_retentions(catalog, settings.kafka, settings.worker.group)
+        raise_retentions(KafkaAdmin.connect(settings.kafka), retentions)
         guard = _new_guard(settings, set(partitions))
         writers = topic_encoders(plans, rekeyed, catalog, registry)
         generation = settings.worker.generation

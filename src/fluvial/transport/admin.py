@@ -22,7 +22,15 @@ from typing import Any, Self
 from aiokafka.errors import GroupCoordinatorNotAvailableError, NotCoordinatorForGroupError, for_code
 from aiokafka.protocol.commit import OffsetCommitRequest, OffsetFetchRequest
 from confluent_kafka import IsolationLevel, KafkaError, KafkaException, TopicCollection
-from confluent_kafka.admin import AdminClient, ClusterMetadata, ConfigResource, ListOffsetsResultInfo, OffsetSpec
+from confluent_kafka.admin import (
+    AdminClient,
+    AlterConfigOpType,
+    ClusterMetadata,
+    ConfigEntry,
+    ConfigResource,
+    ListOffsetsResultInfo,
+    OffsetSpec,
+)
 
 from fluvial.errors import ProvisioningError, TransportError
 from fluvial.settings import KafkaSettings
@@ -163,6 +171,15 @@ class KafkaAdmin:
         with kafka_errors(f"read the configuration of topic {topic}"):
             entries = self.client.describe_configs([resource], request_timeout=self.timeout_seconds)[resource].result()
         return {name: entry.value for name, entry in entries.items()}
+
+    def alter_topic_config(self, topic: str, config: Mapping[str, str]) -> None:
+        """Change some settings of a topic at once. Its other settings stay."""
+        entries = [
+            ConfigEntry(name, value, incremental_operation=AlterConfigOpType.SET) for name, value in config.items()
+        ]
+        resource = ConfigResource(ConfigResource.Type.TOPIC, topic, incremental_configs=entries)
+        with kafka_errors(f"alter the configuration of topic {topic}"):
+            self.client.incremental_alter_configs([resource], request_timeout=self.timeout_seconds)[resource].result()
 
     def first_offsets(self, places: Iterable[PartitionId]) -> dict[PartitionId, int]:
         """Return the first offset that each partition still has."""

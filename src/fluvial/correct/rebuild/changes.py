@@ -12,7 +12,8 @@ from fluvial.transport.deployment import DeploymentRecord
 # "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
 # "copy": the declaration of an external topic has changed.
 # "alter": the columns of a table that is declared in SQL have changed.
-Action = Literal["copy", "alter", "add", "rebuild", "finish", "remove"]
+# "configure": a topic needs a longer retention.
+Action = Literal["configure", "copy", "alter", "add", "rebuild", "finish", "remove"]
 
 
 @dataclass(frozen=True, slots=True)

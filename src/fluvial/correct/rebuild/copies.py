@@ -217,7 +217,8 @@ class CopyPlanner:
         sources = self._sources
         former = self._history.declarations[-1]
         plan = replace(sources.catalog.plans()[self._topic.name], event_time=former.event_time)
-        finder = ReachFinder(self._settings, plan, Decoder(dict(former.schema), sources.registry), sources.deployed)
+        decoder = Decoder(dict(former.schema), sources.registry)
+        finder = ReachFinder(self._settings, plan, decoder, sources.deployed, sources.catalog.changing_topics)
         return asyncio.run(finder.find_reach("", partial(sources.rows.newest_deleted, plan.pipelines))).cut
 
     # --- the source

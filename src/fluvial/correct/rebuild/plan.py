@@ -23,7 +23,13 @@ from fluvial.correct.rebuild.rebuilds import RebuildPlanner, widest
 from fluvial.correct.rebuild.replays import needs_written_rows, replays_to_repeat
 from fluvial.correct.rebuild.steps import Step, with_dependents
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
-from fluvial.correct.rebuild.views import Damage, ViewPlanner, find_abandoned_topics, find_altered_tables
+from fluvial.correct.rebuild.views import (
+    Damage,
+    ViewPlanner,
+    find_abandoned_topics,
+    find_altered_tables,
+    plan_retentions,
+)
 from fluvial.correct.replay.ranges import WindowRange
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
@@ -92,7 +98,11 @@ class _ChangePlanner:
 
     def plan(self) -> ChangePlan:
         """Return the plan."""
-        changes = [*self._plan_copies(), *find_altered_tables(self._sources, self._options)]
+        changes = [
+            *plan_retentions(self._sources),
+            *self._plan_copies(),
+            *find_altered_tables(self._sources, self._options),
+        ]
         self._find_lost_stores()
         self._find_changed_declarations()
         reasons = self._extend_reasons()

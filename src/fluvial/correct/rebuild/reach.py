@@ -6,7 +6,7 @@ out of order than the remaining ones, unless the tables show otherwise.
 """
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Any
@@ -100,7 +100,16 @@ def cut_of_history(keys: I64, times: I64) -> Cut:
 class ReachFinder:
     """Examines the records of one topic. Its methods raise a `FluvialError` if they cannot be read."""
 
-    def __init__(self, settings: Settings, plan: TopicPlan, decoder: Decoder, deployed: Deployed) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        plan: TopicPlan,
+        decoder: Decoder,
+        deployed: Deployed,
+        permanent_topics: Collection[str] = (),
+    ) -> None:
+        """``permanent_topics`` are those to which ``kafka.retention_hours`` does not apply."""
+        self._permanent_topics = permanent_topics
         self._settings = settings
         self._plan = plan
         self._decoder = decoder
@@ -114,7 +123,7 @@ class ReachFinder:
         if not any(log.first_offsets):
             return Reach(log.first_offsets)
         archived = archived_ranges(archive, topic, log) if archive else {}
-        hours = self._settings.kafka.retention_hours
+        hours = -1 if topic in self._permanent_topics else self._settings.kafka.retention_hours
         expiring = now_ms() - hours * HOUR_MS + min(RETENTION_MARGIN_MS, hours * HOUR_MS // 10) if hours > 0 else 0
         async with TopicSource(self._settings.kafka, topic) as source:
             since = (await source.extent(expiring)).since

@@ -197,7 +197,7 @@ class RebuildPlanner:
 
     def _finder(self, topic: str) -> ReachFinder:
         decoder = Decoder(self._catalog.schema_of(topic), self._registry)
-        return ReachFinder(self._settings, self._plans[topic], decoder, self._deployed)
+        return ReachFinder(self._settings, self._plans[topic], decoder, self._deployed, self._catalog.changing_topics)
 
 
 def widest(first: Horizon | None, second: Horizon | None) -> Horizon | None:

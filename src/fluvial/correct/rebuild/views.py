@@ -17,7 +17,10 @@ from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.descriptions import SELECT_OF
 from fluvial.plan.views.planned import PlannedView
 from fluvial.provision.alterations import compare_table
+from fluvial.provision.retention import find_short_retentions
 from fluvial.provision.tables import table_spec
+from fluvial.provision.topics import required_retentions
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import Rebuild
 
 _ALL_RECORDS = (
@@ -184,6 +187,14 @@ def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[
         needs += [_KEYS_TOGETHER] if losses and not options.incomplete else []
         effect = "register its new schema; gateways and other producers use it after a restart"
         yield Change(table.name, "alter", 0, tuple(reasons), (effect,), losses=tuple(losses), needs=tuple(needs))
+
+
+def plan_retentions(sources: PlanSources) -> Iterator[Change]:
+    """Yield a change for each topic from which Kafka would delete what views need."""
+    kafka = sources.settings.kafka
+    retentions = required_retentions(sources.catalog, kafka, sources.settings.worker.group)
+    for short in find_short_retentions(KafkaAdmin.connect(kafka), retentions):
+        yield Change(short.topic, "configure", 0, (f"{short.problem}, so {short.risk}",), (f"set {short.assignments}",))
 
 
 def find_abandoned_topics(sources: PlanSources, changed: Collection[str]) -> list[str]:
