@@ -52,9 +52,7 @@ class Assignment:
     async def update(self, tps: frozenset[TP]) -> None:
         """Drop the partitions that are no longer assigned, and restore the new ones."""
         for tp, state in list(self.states.items()):
-            if tp in tps and state.topic_id == self._topic_id(tp):
-                self.checkpoints.store.renew(self.checkpoints.id_of(tp))
-            else:
+            if tp not in tps or state.topic_id != self._topic_id(tp):
                 del self.states[tp]
                 self.metrics.revoked(tp)
         new = [tp for tp in tps if tp not in self.states and tp.topic in self.factory.plans]

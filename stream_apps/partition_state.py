@@ -5,6 +5,8 @@ from collections.abc import Coroutine
 from dataclasses import dataclass, field
 from typing import Any
 
+from faust.types import TP
+
 from fluvial.stream_apps.operators.windows.silent_keys import SilentKeys
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.fetch import FetchedBatch
@@ -32,6 +34,11 @@ class PartitionState:
 
     def __post_init__(self) -> None:
         self.silent_keys = SilentKeys(self.stage)
+
+    @property
+    def tp(self) -> TP:
+        """The topic and the number of the partition."""
+        return TP(self.stage.plan.topic, self.stage.partition)
 
     def can_join(self, batch: FetchedBatch, most_bytes: int) -> bool:
         """Return whether a batch may be added to the waiting ones. Those of a backlog are as large as they should be."""

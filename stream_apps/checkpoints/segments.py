@@ -13,10 +13,10 @@ records of the checkpoint topic, whose order settles races between a partition's
 
 import asyncio
 import json
-import threading
+import re
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, NamedTuple
@@ -26,6 +26,7 @@ import numpy as np
 
 from fluvial.engine.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
+from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 
 # The array of a component that lists its segments, as JSON.
@@ -33,12 +34,10 @@ DIRECTORY = ":segments"
 # Before compression. It is part of the format.
 PIECE_BYTES = 512 << 10
 IN_FLIGHT_BYTES = 16 << 20
-# Each reader of the checkpoint topic buffers 50 MB and more. After a rebalance, all states want to read at once.
-MAX_CONCURRENT_READS = 2
 _LINK = b"|@"
 _ENTRY = b"segment|"
+_PIECE_KEY = re.compile(rb"(?P<segment>[0-9a-f]+-\d+-\d+)\|\d+")
 
-_Read = Callable[[Mapping[int, tuple[int, int | None]]], Iterator[Any]]
 _Components = Mapping[str, Mapping[str, Any]]
 
 
@@ -82,55 +81,22 @@ class Uploads:
 
     Attributes:
         partition: that of both topics.
-        links: those that it has written and not deleted.
-        needed_links: those of its last two checkpoints.
         sent_bytes: what the current checkpoint has uploaded.
     """
 
     partition: int
     by_segment: WeakKeyDictionary[Immutable, Upload] = field(default_factory=WeakKeyDictionary)
-    links: set[bytes] = field(default_factory=set)
-    needed_links: deque[set[bytes]] = field(default_factory=lambda: deque(maxlen=2))
     sent_bytes: int = 0
 
-    def note_checkpoint(self, components: _Components) -> None:
-        """Note that the manifest of a snapshot has been written."""
-        self.needed_links.append({self.by_segment[segment].link for segment in _segments_of(components)})
+    def list_links(self, components: _Components) -> set[bytes]:
+        """Return the links that a stored snapshot needs."""
+        return {self.by_segment[segment].link for segment in _segments_of(components)}
 
-    def unneeded_links(self) -> list[bytes]:
-        """Return the links to delete."""
-        return sorted(self.links.difference(*self.needed_links))
-
-    def forget_unlinked(self, existing_keys: set[bytes]) -> None:
-        """Forget the uploads whose links another worker has deleted, so that they are repeated."""
+    def forget_unlinked(self, existing_keys: Collection[bytes]) -> None:
+        """Forget the uploads whose links are deleted, so that they are repeated."""
         for segment, upload in list(self.by_segment.items()):
             if upload.link not in existing_keys:
                 del self.by_segment[segment]
-
-
-class _Inventory:
-    """Follows the links and entries in one partition of the checkpoint topic.
-
-    It keeps a key whose tombstone Kafka has compacted away between two reads. That only postpones a deletion.
-    """
-
-    def __init__(self, read: _Read, partition: int) -> None:
-        self._read = read
-        self._partition = partition
-        self._next_offset = 0
-        self._keys: set[bytes] = set()
-        self._lock = threading.Lock()
-
-    def read_keys(self) -> set[bytes]:
-        """Return the keys that exist now. Blocking."""
-        with self._lock:
-            for record in self._read({self._partition: (self._next_offset, None)}):
-                if record.value is None:
-                    self._keys.discard(record.key)
-                elif is_link(record.key) or _is_entry(record.key):
-                    self._keys.add(record.key)
-                self._next_offset = record.offset + 1
-            return self._keys.copy()
 
 
 class SegmentStore:
@@ -140,18 +106,15 @@ class SegmentStore:
         keep: stores the bytes of a downloaded segment.
     """
 
-    def __init__(self, checkpoint_topic: str, read_checkpoints: _Read, read_segments: _Read) -> None:
+    def __init__(self, checkpoint_topic: str, index: KeyIndex, read_segments: ReadTopic) -> None:
         self.keep: Callable[[bytes], Immutable] = SegmentInMemory
         self._checkpoint_topic = checkpoint_topic
         self._topic = segment_topic(checkpoint_topic)
-        self._read_checkpoints = read_checkpoints
+        self._index = index
         self._read_segments = read_segments
         self._numbers = count()
-        self._inventories: dict[int, _Inventory] = {}
-        self._read_slots = asyncio.Semaphore(MAX_CONCURRENT_READS)
-        # By partition: when its last read from the start began, as one of `_moments`, and the keys that it found.
-        self._complete_reads: dict[int, tuple[int, set[bytes]]] = {}
-        self._moments = count()
+        # By partition: the entries of all segments that the last download has passed.
+        self._expected_entries: dict[int, set[bytes]] = {}
         # A recovery that a rebalance has interrupted does not download these again.
         self._downloaded = WeakValueDictionary[str, Immutable]()
 
@@ -176,31 +139,16 @@ class SegmentStore:
         if not adopted:
             return
         links = [upload.link for upload in adopted.values()]
-        uploads.links.update(links)
-        await _write_keys(publisher, self._checkpoint_topic, uploads.partition, links, b"1")
-        uploads.forget_unlinked(await self._read_keys_from_start(uploads.partition))
+        await write_keys(publisher, self._checkpoint_topic, uploads.partition, links, b"1")
+        uploads.forget_unlinked(await self._index.read_exactly(uploads.partition))
         uploads.by_segment.update({one: upload for one, upload in adopted.items() if one in uploads.by_segment})
-
-    async def _read_keys_from_start(self, partition: int) -> set[bytes]:
-        """Return the keys without missing a deletion. One read serves all callers that were waiting when it began."""
-        asked_at = next(self._moments)
-        async with self._read_slots:
-            began_at, keys = self._complete_reads.get(partition, (-1, set()))
-            if began_at < asked_at:
-                began_at = next(self._moments)
-                inventory = _Inventory(self._read_checkpoints, partition)
-                keys = await asyncio.to_thread(inventory.read_keys)
-                self._inventories[partition] = inventory
-                self._complete_reads[partition] = began_at, keys
-            return keys
 
     async def _upload(self, publisher: Publisher, uploads: Uploads, owner: str, segments: Sequence[Immutable]) -> None:
         writer = owner.rpartition("|")[2]
         names = [f"{writer}-{next(self._numbers)}-{segment.size_bytes}" for segment in segments]
         links = [_link_key(owner, name) for name in names]
         entries = [_ENTRY + name.encode() for name in names]
-        uploads.links.update(links)
-        await _write_keys(publisher, self._checkpoint_topic, uploads.partition, [*links, *entries], b"1")
+        await write_keys(publisher, self._checkpoint_topic, uploads.partition, [*links, *entries], b"1")
         in_flight = deque[tuple[Immutable, Upload, Delivery]]()
 
         async def wait_until(most_bytes: int) -> None:
@@ -221,20 +169,18 @@ class SegmentStore:
             await wait_until(IN_FLIGHT_BYTES)
         await wait_until(0)
         # If a successor has deleted these entries meanwhile, nobody would find the pieces that were written afterwards.
-        await _write_keys(publisher, self._checkpoint_topic, uploads.partition, entries, b"1")
+        await write_keys(publisher, self._checkpoint_topic, uploads.partition, entries, b"1")
 
-    async def collect(self, publisher: Publisher, uploads: Uploads) -> None:
-        """Delete the segments without links, of all states that share a partition of the topics with this one."""
-        partition = uploads.partition
-        inventory = self._inventories.setdefault(partition, _Inventory(self._read_checkpoints, partition))
-        async with self._read_slots:
-            keys = await asyncio.to_thread(inventory.read_keys)
-        uploads.forget_unlinked(keys)
-        links = set(filter(is_link, keys))
-        entries = sorted(keys - links - {_ENTRY + link.partition(_LINK)[2] for link in links})
+    async def collect(self, publisher: Publisher, partition: int, keys: Collection[bytes]) -> None:
+        """Delete the segments without links. ``keys`` are those of a partition of the checkpoint topic."""
+        linked_entries = {_ENTRY + key.partition(_LINK)[2] for key in keys if is_link(key)}
+        entries = [key for key in keys if _is_entry(key) and key not in linked_entries]
         pieces = [key for entry in entries for key in _piece_keys(entry.removeprefix(_ENTRY).decode())]
-        await _write_keys(publisher, self._topic, partition, pieces, None)
-        await _write_keys(publisher, self._checkpoint_topic, partition, entries, None)
+        await write_keys(publisher, self._topic, partition, pieces, None)
+        await write_keys(publisher, self._checkpoint_topic, partition, entries, None)
+        # A zombie may have written pieces after their entry was deleted. With a new entry, the next call finds them.
+        lost_entries = self._expected_entries.pop(partition, set()).difference(keys)
+        await write_keys(publisher, self._checkpoint_topic, partition, sorted(lost_entries), b"1")
 
     def download(self, partition: int, uploads: Iterable[Upload]) -> dict[str, Immutable]:
         """Return segments by name, without those that are missing or damaged. Blocking.
@@ -245,9 +191,16 @@ class SegmentStore:
         checksums = {upload.name: upload.checksum for upload in uploads}
         segments = {name: segment for name in checksums if (segment := self._downloaded.get(name)) is not None}
         names_by_key = {key: name for name in checksums.keys() - segments.keys() for key in _piece_keys(name)}
+        if not names_by_key:
+            return segments
         pieces: dict[bytes, bytes] = {}
-        for record in self._read_segments({partition: (0, None)}) if names_by_key else ():
-            if record.value is None or (name := names_by_key.pop(record.key, None)) is None:
+        existing_keys: set[bytes] = set()
+        for record in self._read_segments({partition: (0, None)}):
+            if record.value is None:
+                existing_keys.discard(record.key)
+                continue
+            existing_keys.add(record.key)
+            if (name := names_by_key.pop(record.key, None)) is None:
                 continue
             pieces[record.key] = record.value
             keys = _piece_keys(name)
@@ -255,8 +208,8 @@ class SegmentStore:
                 content = _unpack([pieces.pop(key) for key in keys], _size_of(name), checksums[name])
                 if content is not None:
                     segments[name] = self._downloaded[name] = self.keep(content)
-            if not names_by_key:
-                break
+        matches = filter(None, map(_PIECE_KEY.fullmatch, existing_keys))
+        self._expected_entries[partition] = {_ENTRY + match["segment"] for match in matches}
         return segments
 
 
@@ -322,9 +275,10 @@ def _compute_checksum(pieces: Iterable[bytes]) -> int:
     return checksum
 
 
-async def _write_keys(
+async def write_keys(
     publisher: Publisher, topic: str, partition: int, keys: Sequence[bytes], value: bytes | None
 ) -> None:
+    """Give keys one value (None deletes them), and wait for the acknowledgement."""
     if keys:
         records = [ProducerRecord(key, value, partition=partition) for key in keys]
         await (await publisher.publish_records(topic, records))

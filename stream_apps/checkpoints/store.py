@@ -4,9 +4,17 @@ A checkpoint is a cache of a function of the log, so any valid one can be used, 
 changed blocks are written. A manifest, written after all chunks are acknowledged, locates every block. Two manifests
 alternate, so that the previous one stays readable until the next is complete; then chunks that neither needs are deleted.
 
-Every assignment starts a new writer, whose first checkpoint is complete: it never refers to chunks of another writer, which
-might delete them. So a former owner of a partition cannot damage the checkpoints of the current one.
-Only the `segments` of views pass from writer to writer.
+Every recovery starts a new *writer*, whose first checkpoint is complete: only `segments` pass from writer to writer. A worker
+cannot know whether it still owns a partition, so writers fence each other, through the order of the topic:
+
+    claim      before anything else, write the writer's name under the state's one claim key
+    send       write the chunks, then the manifest
+    confirm    read the topic; if the claim has another name, this writer is fenced: start again as a new one
+    clean up   delete what that read has shown, except for the last two checkpoints, and those of others that are ahead
+
+So a writer only deletes records of writers that are fenced for good, and has seen all checkpoints that these have confirmed. A
+confirmed checkpoint is only deleted in favour of one that continues it or covers as much, however late a zombie's records
+arrive. A zombie can fence the owner, which costs the owner one complete checkpoint.
 
 Reading takes one pass through the topic to find checkpoints, then only the blocks that the newest ones need. Memory is
 limited to the returned arrays and some megabytes of fetched records. Ledgers can be followed, reading only new records, and
@@ -22,6 +30,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import chain, takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from numpy.typing import NDArray
@@ -29,7 +38,7 @@ from numpy.typing import NDArray
 from fluvial.diagnostics import failpoints
 from fluvial.engine.released_checkpoints import RELEASED_CLOCKS
 from fluvial.engine.snapshots import Immutable, blocks_of
-from fluvial.errors import CheckpointError, TransportError
+from fluvial.errors import CheckpointError, PublishError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -43,6 +52,7 @@ from fluvial.stream_apps.checkpoints.format import (
     unpack_block,
     unpack_manifest,
 )
+from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord
 from fluvial.stream_apps.checkpoints.segments import (
     DIRECTORY,
     SegmentStore,
@@ -51,6 +61,7 @@ from fluvial.stream_apps.checkpoints.segments import (
     is_link,
     pop_directory,
     segment_topic,
+    write_keys,
 )
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
@@ -58,7 +69,9 @@ from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 __all__ = [
     "CheckpointStats",
     "CheckpointStore",
+    "ReadTopic",
     "StateId",
+    "StoredRecord",
 ]
 
 log = logging.getLogger(__name__)
@@ -102,6 +115,11 @@ class StateId:
 def chunk_key(place: StateId, writer: str, number: int) -> bytes:
     """Return the key of a chunk."""
     return f"{place.prefix}{writer}|{number}".encode()
+
+
+def claim_key(place: StateId) -> bytes:
+    """Return the key whose value is the name of the newest writer. Compaction keeps that value, so no reader misses it."""
+    return f"{place.prefix}writer|claim".encode()
 
 
 def manifest_key(place: StateId, writer: str, slot: int) -> bytes:
@@ -154,7 +172,7 @@ class StoredCheckpoints:
 
         return sorted(there, key=progress, reverse=True)
 
-    def take(self, writer: str, what: str, record: "StoredRecord") -> None:
+    def take(self, writer: str, what: str, record: StoredRecord) -> None:
         """Add a record."""
         key = record.key
         self.manifests.pop(key, None)
@@ -169,19 +187,6 @@ class StoredCheckpoints:
                 log.warning("%s: %s", self.place, e)
 
 
-class StoredRecord(NamedTuple):
-    """A record of the checkpoint topic."""
-
-    partition: int
-    offset: int
-    key: bytes
-    value: bytes | None
-
-
-# Yields the records of each partition from a first through a last offset (None: the end).
-ReadTopic = Callable[[Mapping[int, tuple[int, int | None]]], Iterator[StoredRecord]]
-
-
 @dataclass(frozen=True, slots=True)
 class LoadedCheckpoint:
     """A loaded snapshot, the keys of all its records, and where its segments are from."""
@@ -189,6 +194,7 @@ class LoadedCheckpoint:
     snapshot: dict[str, Any]
     keys: frozenset[bytes]
     uploads: Mapping[Immutable, Upload]
+    manifest: Manifest
 
 
 def scan(
@@ -249,7 +255,7 @@ def read_snapshots(
             error = a.error or (None if a.is_complete else "chunks are missing")
             if error is None:
                 keys = {*a.listed.keys(place), a.listed.key, *(upload.link for upload in a.uploads.values())}
-                done[place] = LoadedCheckpoint(a.snapshot(), frozenset(keys), a.uploads)
+                done[place] = LoadedCheckpoint(a.snapshot(), frozenset(keys), a.uploads, a.listed.manifest)
                 left[place] = []
             else:
                 log.warning("%s: ignoring the checkpoint at offset %d: %s", place, a.listed.manifest.next_offset, error)
@@ -427,6 +433,8 @@ LOADED_BYTES = 100 << 20
 # Bytes that are compressed at a time, and bytes that may wait for their acknowledgement.
 GROUP_BYTES = 2 << 20
 IN_FLIGHT_BYTES = 8 << 20
+# How often a checkpoint is written or read while another worker interferes.
+MAX_ATTEMPTS = 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -447,21 +455,61 @@ class _KnownBlock(NamedTuple):
 _KnownArrays = Mapping[tuple[str, str], list[_KnownBlock]]
 
 
+class _SentCheckpoint(NamedTuple):
+    """A checkpoint that Kafka has acknowledged. ``keys`` are those of its manifest, chunks and links."""
+
+    manifest_key: bytes
+    packed_manifest: bytes
+    keys: frozenset[bytes]
+
+
 @dataclass(slots=True)
 class _WriterState:
-    """The state of one writer, that is, of one assignment: its chunks, and those that each of its two manifests needs."""
+    """What a worker knows about the checkpoints of one state, since it has loaded that.
 
-    writer: str
-    seed: int
-    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    Attributes:
+        loaded_through: the state replaces the manifests up to this offset of the topic, even if they cover more: it may have a
+            new operator that starts at offset 0.
+        previous_keys: those of the last confirmed or loaded checkpoint.
+        writer: the current writer's name; empty before its claim, and when it is fenced.
+        turn: the slot for the next manifest. The other one has the last confirmed manifest.
+    """
+
+    uploads: Uploads
+    loaded_through: int = -1
+    previous_keys: frozenset[bytes] = frozenset()
+    writer: str = ""
+    seed: int = 0
     chunks: int = 0
     known: _KnownArrays = field(default_factory=dict)
-    slots: list[set[int]] = field(default_factory=lambda: [set(), set()])
     turn: int = 0
-    # To be deleted unless a manifest still needs them: chunks of failed checkpoints and of replaced manifests.
-    dead: set[int] = field(default_factory=set)
-    # Keys of other writers, to be deleted after the next manifest, after the second next, …
-    others: list[list[bytes]] = field(default_factory=list)
+    unconfirmed: _SentCheckpoint | None = None
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    def confirm(self, sent: _SentCheckpoint, stored: StoredCheckpoints, records: RecordsByKey) -> list[bytes] | None:
+        """Compare a checkpoint with a later read of the topic. Return the keys to delete, or None if the writer is fenced."""
+        self.unconfirmed = None
+        claim = claim_key(stored.place)
+        own_keys = {claim, *sent.keys}
+        if (
+            not own_keys <= records.keys()
+            or records[claim].value != self.writer.encode()
+            or records[sent.manifest_key].value != sent.packed_manifest
+        ):
+            self.writer = ""
+            return None
+        needed_keys = own_keys | self.previous_keys
+        self.previous_keys = sent.keys
+        self.turn = 1 - self.turn
+        self.uploads.forget_unlinked(needed_keys)
+        writers_ahead = tuple(
+            f"{stored.place.prefix}{other.writer}|".encode()
+            for other in takewhile(lambda manifest: manifest.writer != self.writer, stored.complete())
+            if stored.keys[other.key] > self.loaded_through
+        )
+        unneeded_keys = [key for key in stored.keys if key not in needed_keys and not key.startswith(writers_ahead)]
+        # Nothing reads a lower generation again, and its state may have ids that were erased since.
+        return [*unneeded_keys, *sorted(stored.obsolete)]
 
 
 class CheckpointStore:
@@ -485,50 +533,69 @@ class CheckpointStore:
         self._rng = rng
         self._cpu_clock = cpu_clock
         self._lines: dict[StateId, _WriterState] = {}
-        self._uploads: dict[StateId, Uploads] = {}
+        self._index = KeyIndex(self._read)
         read_segments = read_segments or read or partial(read_topic, kafka, segment_topic(topic))
-        self.segments = SegmentStore(topic, self._read, read_segments)
+        self.segments = SegmentStore(topic, self._index, read_segments)
         #: The places that had checkpoints with segments when they were loaded, but no usable one.
         self.lost_segments: set[StateId] = set()
 
     async def write(
         self, publisher: Publisher, place: StateId, next_offset: int, snapshot: Mapping[str, Any]
     ) -> CheckpointStats:
-        """Write a snapshot of everything before ``next_offset``; return when Kafka has acknowledged all of it.
+        """`send` and `confirm` a snapshot of everything before ``next_offset``.
 
         Raises:
-            PublishError: not everything was acknowledged; the previous checkpoint stays the newest.
+            PublishError: not everything was acknowledged; the previous checkpoint stays.
+            CheckpointError: the topic cannot be read, or another process keeps writing this state.
         """
-        line = self._lines.get(place) or self._new_writer(place)
-        uploads = self._uploads.setdefault(place, Uploads(self._at(place)))
+        for _ in range(MAX_ATTEMPTS):
+            stats = await self.send(publisher, place, next_offset, snapshot)
+            if not await self.confirm(publisher, [place]):
+                return stats
+        raise contested_error(place)
+
+    async def send(
+        self, publisher: Publisher, place: StateId, next_offset: int, snapshot: Mapping[str, Any]
+    ) -> CheckpointStats:
+        """Return when Kafka has acknowledged a checkpoint. Until it is confirmed, another writer may delete parts of it.
+
+        Raises:
+            PublishError: not everything was acknowledged; the previous checkpoint stays.
+            CheckpointError: the topic cannot be read.
+        """
+        line = self._lines.setdefault(place, _WriterState(Uploads(self._at(place))))
+        uploads = line.uploads
         async with line.lock:
+            line.unconfirmed = None
+            if not line.writer:
+                await self._claim(publisher, place, line)
             uploads.sent_bytes = 0
             owner = place.prefix + line.writer
             components = await self.segments.store(publisher, uploads, owner, snapshot["components"])
             writing = _Writing(line, {"components": components}, self._cpu_clock)
-            first = line.chunks
-            try:
-                await self._chunks(publisher, place, line, writing)
-                failpoints.hit("checkpoint.between-chunks-and-manifest")
-                values = {k: v for k, v in snapshot.items() if k != "components"}
-                parts = snapshot["components"].items()
-                values["components"] = {n: {k: v for k, v in p.items() if k != "arrays"} for n, p in parts}
-                manifest = Manifest(next_offset, values, writing.arrays)
-                packed = pack_manifest(manifest)
-                record = ProducerRecord(manifest_key(place, line.writer, line.turn), packed, partition=self._at(place))
-                await (await publisher.publish_records(self.topic, [record]))
-            except BaseException:
-                line.dead |= set(range(first, line.chunks))
-                raise
-            line.dead |= line.slots[line.turn]
-            line.slots[line.turn] = manifest.chunks()
-            line.turn = 1 - line.turn
+            await self._chunks(publisher, place, line, writing)
+            failpoints.hit("checkpoint.between-chunks-and-manifest")
+            values = {k: v for k, v in snapshot.items() if k != "components"}
+            parts = snapshot["components"].items()
+            values["components"] = {n: {k: v for k, v in p.items() if k != "arrays"} for n, p in parts}
+            manifest = Manifest(next_offset, values, writing.arrays)
+            packed = pack_manifest(manifest)
+            key = manifest_key(place, line.writer, line.turn)
+            await write_keys(publisher, self.topic, self._at(place), [key], packed)
+            chunks = [chunk_key(place, line.writer, number) for number in manifest.chunks()]
+            links = uploads.list_links(snapshot["components"])
+            line.unconfirmed = _SentCheckpoint(key, packed, frozenset({key, *chunks, *links}))
             line.known = writing.known
-            uploads.note_checkpoint(snapshot["components"])
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
-            await self._delete(publisher, place, line, uploads)
             size = uploads.sent_bytes + writing.bytes + len(packed)
             return CheckpointStats(writing.blocks, writing.changed, size, writing.cpu_seconds)
+
+    async def _claim(self, publisher: Publisher, place: StateId, line: _WriterState) -> None:
+        writer = f"{self._rng.getrandbits(64):016x}"
+        await write_keys(publisher, self.topic, self._at(place), [claim_key(place)], writer.encode())
+        line.writer = writer
+        line.seed = self._rng.getrandbits(64)
+        line.known = {}
 
     async def _chunks(self, publisher: Publisher, place: StateId, line: _WriterState, writing: "_Writing") -> None:
         waiting: list[tuple[Delivery, int]] = []
@@ -545,34 +612,47 @@ class CheckpointStore:
         for delivery, _ in waiting:
             await delivery
 
-    async def _delete(self, publisher: Publisher, place: StateId, line: _WriterState, uploads: Uploads) -> None:
-        dead = [chunk_key(place, line.writer, n) for n in sorted(line.dead - line.slots[0] - line.slots[1])]
-        dead += line.others[0] if line.others else []
-        dead += uploads.unneeded_links()
-        await (
-            await publisher.publish_records(
-                self.topic, [ProducerRecord(k, None, partition=self._at(place)) for k in dead]
-            )
-        )
-        line.dead = set()
-        line.others = line.others[1:]
-        if any(map(is_link, dead)):
-            await self.segments.collect(publisher, uploads)
-        uploads.links.difference_update(dead)
+    async def confirm(self, publisher: Publisher, places: Iterable[StateId]) -> list[StateId]:
+        """Confirm the sent checkpoints with one read, and delete what they replace. Return the places that need another one.
 
-    def _new_writer(self, place: StateId) -> _WriterState:
-        line = self._lines[place] = _WriterState(f"{self._rng.getrandbits(64):016x}", self._rng.getrandbits(64))
-        return line
+        Raises:
+            CheckpointError: the topic cannot be read. The checkpoints stay unconfirmed.
+        """
+        lines = {place: self._lines[place] for place in places if place in self._lines}
+        sent = {place: line.unconfirmed for place, line in lines.items() if line.unconfirmed is not None}
+        if not sent:
+            return []
+        at = {place: self._at(place) for place in sent}
+        records = await self._index.read(sorted(set(at.values())))
+        all_records = chain.from_iterable(by_key.values() for by_key in records.values())
+        stored = await asyncio.to_thread(scan, lambda _: all_records, at)
+        fenced_places = []
+        unneeded_keys: dict[bytes, int] = {}
+        for place, checkpoint in sent.items():
+            if lines[place].unconfirmed is not checkpoint:  # confirmed or replaced during the read
+                continue
+            keys = lines[place].confirm(checkpoint, stored[place], records[at[place]])
+            if keys is None:
+                log.info("%s: another worker has written a checkpoint, so the next one is complete", place)
+                fenced_places.append(place)
+            else:
+                unneeded_keys |= dict.fromkeys(keys, at[place])
+        try:
+            await self._clean_up(publisher, unneeded_keys, records)
+        except (PublishError, CheckpointError) as e:
+            log.warning("old checkpoints stay until the next one: %s", e)
+        return fenced_places
 
-    def renew(self, place: StateId) -> None:
-        """Start a new writer: since a reassignment, others may have deleted chunks of this one."""
-        before = self._lines.get(place)
-        line = self._new_writer(place)
-        if before is not None:
-            chunks = [chunk_key(place, before.writer, n) for n in before.slots[0] | before.slots[1] | before.dead]
-            line.others = [[], [*chunks, *(manifest_key(place, before.writer, slot) for slot in (0, 1))]]
-            for i, keys in enumerate(before.others):
-                line.others[min(i, 1)] += keys
+    async def _clean_up(
+        self, publisher: Publisher, partition_by_key: Mapping[bytes, int], records: dict[int, RecordsByKey]
+    ) -> None:
+        """Delete keys, and then the segments that have no link left."""
+        tombstones = [ProducerRecord(key, None, partition=partition) for key, partition in partition_by_key.items()]
+        await (await publisher.publish_records(self.topic, tombstones))
+        if unlinked_partitions := {partition for key, partition in partition_by_key.items() if is_link(key)}:
+            records = records | await self._index.read(sorted(unlinked_partitions))
+        for partition, keys in records.items():
+            await self.segments.collect(publisher, partition, keys)
 
     def load(self, places: Iterable[StateId]) -> dict[StateId, dict[str, Any]]:
         """Return the newest valid snapshot of each place that has one. Blocking: run it in a thread.
@@ -585,7 +665,7 @@ class CheckpointStore:
     def load_in_groups(self, places: Iterable[StateId]) -> Iterator[dict[StateId, dict[str, Any] | None]]:
         """Like `load`, but yield about `LOADED_BYTES` at a time, with None for places without a snapshot."""
         at = {place: self._at(place) for place in places}
-        left = deque(scan(self._read, at).values())
+        left = deque(scan(self._index.scan, at).values())
         while left:
             group = {}
             size = 0
@@ -598,22 +678,40 @@ class CheckpointStore:
     def _load(
         self, at: Mapping[StateId, int], found: Mapping[StateId, StoredCheckpoints]
     ) -> dict[StateId, dict[str, Any] | None]:
-        chosen = read_snapshots(self._read, at, found, self.segments)
+        found, chosen = self._read_newest(at, found)
         for place in found:
-            kept = chosen[place].keys if place in chosen else frozenset()
-            rest = [k for k in found[place].keys if k not in kept]
-            # Nothing reads a lower generation again, and its state may have ids that were erased since.
-            rest += sorted(found[place].obsolete)
-            self._new_writer(place).others = [rest, sorted(kept)]
-            self._uploads[place] = Uploads(at[place])
+            loaded_through = max(found[place].keys.values(), default=-1)
+            line = self._lines[place] = _WriterState(Uploads(at[place]), loaded_through)
             self.lost_segments.discard(place)
             if place in chosen:
-                self._uploads[place].by_segment.update(chosen[place].uploads)
+                line.previous_keys = chosen[place].keys
+                line.uploads.by_segment.update(chosen[place].uploads)
             elif any(
                 DIRECTORY in arrays for m in found[place].manifests.values() for arrays in m.manifest.arrays.values()
             ):
                 self.lost_segments.add(place)
         return {place: chosen[place].snapshot if place in chosen else None for place in found}
+
+    def _read_newest(
+        self, at: Mapping[StateId, int], scanned: Mapping[StateId, StoredCheckpoints]
+    ) -> tuple[dict[StateId, StoredCheckpoints], dict[StateId, LoadedCheckpoint]]:
+        """Return the last scan of each place, and its snapshot. A former owner may replace a checkpoint while it is read."""
+        stored = dict(scanned)
+        loaded: dict[StateId, LoadedCheckpoint] = {}
+        for _ in range(MAX_ATTEMPTS):
+            stored |= scanned
+            loaded |= read_snapshots(self._read, at, scanned, self.segments)
+            failed_at = {
+                place: at[place]
+                for place, checkpoints in scanned.items()
+                for newest in checkpoints.complete()[:1]
+                if place not in loaded or loaded[place].manifest is not newest.manifest
+            }
+            rescanned = scan(self._read, failed_at) if failed_at else {}
+            scanned = {place: now for place, now in rescanned.items() if now.keys != stored[place].keys}
+            if not scanned:
+                return stored, loaded
+        raise contested_error(next(iter(scanned)))
 
     def ledgers(self, places: Iterable[StateId]) -> dict[StateId, tuple[int, Mapping[str, Mapping[str, int]]]]:
         """Return the covered offset and the ledger of the newest checkpoint, by place. Blocking."""
@@ -623,6 +721,14 @@ class CheckpointStore:
 
     def _at(self, place: StateId) -> int:
         return place.partition % self._partitions
+
+
+def contested_error(place: StateId) -> CheckpointError:
+    """Return the error after `MAX_ATTEMPTS`."""
+    return CheckpointError(
+        f"another process keeps writing checkpoints of {place}",
+        hint="look for a worker that has lost its connection to the group, or for a second `fluvial apply`, and stop it",
+    )
 
 
 class _Writing:

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from faust.types import TP
 
 from fluvial.errors import FluvialError
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId
+from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, NEWEST_MS, CheckpointStore, StateId, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp
@@ -76,17 +76,46 @@ class CheckpointWriter:
         self._paused_at = self.clients.clock()
 
     async def write_each(self, states: Iterable[PartitionState]) -> None:
-        """Write checkpoints one after the other, because each copies its state."""
-        for state in list(states):
-            if state in self.states():  # unless it has moved to another worker meanwhile
-                await self.write(state)
+        """Send checkpoints one after the other, because each copies its state, and confirm them together.
+
+        Raises:
+            FluvialError: Kafka does not answer, or another worker keeps writing checkpoints of a partition.
+        """
+        remaining = list(states)
+        for _ in range(MAX_ATTEMPTS):
+            try:
+                for state in remaining:
+                    await self.send(state)
+            except FluvialError:
+                await self.confirm(remaining)  # or one failing partition would keep all others from their clean-up
+                raise
+            remaining = await self.confirm(remaining)
+            if not remaining:
+                return
+        raise contested_error(self.id_of(remaining[0].tp))
 
     async def write(self, state: PartitionState) -> None:
-        """Write the checkpoint of a partition that has advanced, once Kafka has acknowledged the output that it covers.
+        """Write the checkpoint of one partition; see `write_each`."""
+        await self.write_each([state])
+
+    async def confirm(self, states: Iterable[PartitionState]) -> list[PartitionState]:
+        """Confirm the sent checkpoints. Return the partitions that need another one, because their writer is fenced."""
+        by_place = {self.id_of(state.tp): state for state in states if state in self.states()}
+        if not by_place or self.app.failure is not None:
+            return []
+        fenced_states = [by_place[place] for place in await self.store.confirm(await self.publisher(), by_place)]
+        for state in fenced_states:
+            state.checkpointed = -1
+        return fenced_states
+
+    async def send(self, state: PartitionState) -> None:
+        """Send the checkpoint of a partition that has advanced, once Kafka has acknowledged the output that it covers.
 
         Raises:
             FluvialError: Kafka does not acknowledge the checkpoint.
         """
+        if state not in self.states():  # it has moved to another worker meanwhile
+            return
         async with state.checkpointing:
             has_changed = state.stage.next_offset != state.checkpointed or state.has_new_repairs
             if not has_changed and not state.stage.is_catching_up:
@@ -106,11 +135,11 @@ class CheckpointWriter:
                 covered = set(state.unfinished)
             if covered:
                 await asyncio.wait(covered)
-            if self.app.failure is not None:
+            if self.app.failure is not None or state not in self.states():
                 return
-            place = self.id_of(TP(state.stage.plan.topic, state.stage.partition))
+            place = self.id_of(state.tp)
             try:
-                written = await self.store.write(await self.publisher(), place, covers, snapshot)
+                written = await self.store.send(await self.publisher(), place, covers, snapshot)
             except FluvialError:
                 self.metrics.checkpoint_failed(place.topic)
                 raise

@@ -3,6 +3,7 @@
 import asyncio
 from typing import Any
 
+import numpy as np
 import pytest
 from confluent_kafka.admin import AdminClient
 
@@ -62,8 +63,25 @@ def test_stage_is_restored_and_old_checkpoints_are_deleted(kafka: KafkaSettings,
         restored, _ = recover(kafka, topic)
         assert restored.next_offset == stage.next_offset
         assert arrays(restored) == arrays(stage)
-    assert len(keys(kafka, topic)) <= 2 * (blocks + 1)
+    assert len(keys(kafka, topic)) <= 2 * (blocks + 1) + 1  # with their manifests, and the claim
     assert CheckpointStore(kafka, topic, 1).ledgers([STATE_ID]) == {STATE_ID: (stage.next_offset, stage.ledger())}
+
+
+def test_late_zombie_does_not_spoil_the_checkpoints_of_its_successor(kafka: KafkaSettings, topic: str) -> None:
+    async def write_at(store: CheckpointStore, *offsets: int) -> None:
+        async with Publisher(kafka) as publisher:
+            for offset in offsets:
+                components = {"view": {"arrays": {"unchanged": np.arange(9)}}}
+                await store.write(publisher, STATE_ID, offset, {"offset": offset, "components": components})
+
+    create(kafka, topic)
+    successor, zombie, reader = (CheckpointStore(kafka, topic, 1) for _ in range(3))
+    asyncio.run(write_at(successor, 10))
+    zombie.load([STATE_ID])
+    asyncio.run(write_at(zombie, 11, 12))
+    asyncio.run(write_at(successor, 20))
+    asyncio.run(write_at(zombie, 13, 14))
+    assert reader.load([STATE_ID])[STATE_ID]["offset"] == 20
 
 
 def test_small_changes_write_small_checkpoints(kafka: KafkaSettings, topic: str) -> None:
@@ -98,4 +116,4 @@ def test_interrupted_checkpoint_leaves_a_valid_one(kafka: KafkaSettings, topic: 
     restored, store = recover(kafka, topic)
     assert (arrays(restored), restored.next_offset) == (after if "clean-up" in failpoint else before)
     blocks = [asyncio.run(write(kafka, store, restored)).blocks for _ in range(2)]
-    assert len(keys(kafka, topic)) <= blocks[0] + 2
+    assert len(keys(kafka, topic)) <= blocks[0] + 3  # with two manifests and the claim

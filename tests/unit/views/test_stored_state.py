@@ -136,7 +136,7 @@ def store_checkpoint(name):
     sales.send_history()
     store = CheckpointStore(KafkaSettings(), "", 1, lambda _: iter(()))
     publisher = SimpleNamespace(publish_records=publish_records)
-    asyncio.run(store.write(publisher, PLACE, sales.stage.next_offset, sales.stage.state()))
+    asyncio.run(store.send(publisher, PLACE, sales.stage.next_offset, sales.stage.state()))
     np.savez(CHECKPOINTS / name, **values)
 
 

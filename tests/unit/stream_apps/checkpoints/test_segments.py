@@ -8,7 +8,7 @@ from functools import partial
 import pytest
 
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.checkpoints.segments import MAX_CONCURRENT_READS, SegmentInMemory, segment_topic
+from fluvial.stream_apps.checkpoints.segments import SegmentInMemory, segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
 
 HERE = StateId("readings", 0, 0)
@@ -79,7 +79,6 @@ def test_segment_is_uploaded_once_through_rebalances_and_takeovers(kafka):
     owner.write(1, "ab")
     owner.segments["a"].read = lambda: pytest.fail("an uploaded segment was read again")
     owner.write(2, "abc")
-    owner.store.renew(HERE)
     owner.write(3, "abc")
     successor = Owner(kafka)
     for offset in (4, 5):
@@ -98,7 +97,7 @@ def test_states_that_are_handed_over_together_share_few_reads_of_the_topic(kafka
     reads = Counter()
 
     async def call_and_count_reads(function, *arguments):
-        is_read = function.__name__ == "read_keys"
+        is_read = function.__name__ == "_update"
         reads["all"] += is_read
         reads["open"] += is_read
         reads["most"] = max(reads["most"], reads["open"])
@@ -107,24 +106,24 @@ def test_states_that_are_handed_over_together_share_few_reads_of_the_topic(kafka
         return function(*arguments)
 
     async def hand_over():
-        await asyncio.gather(*(store.write(kafka, place, 2, snapshots[place]) for place in places))
+        await asyncio.gather(*(store.send(kafka, place, 2, snapshots[place]) for place in places))
+        assert await store.confirm(kafka, places) == []
 
     monkeypatch.setattr(asyncio, "to_thread", call_and_count_reads)
     asyncio.run(hand_over())
-    assert reads["most"] == MAX_CONCURRENT_READS
-    assert reads["all"] <= 2 * MAX_CONCURRENT_READS
+    assert reads["most"] == 1
+    assert reads["all"] <= 3
     assert [Owner(kafka, place).content() for place in places] == [b"a"] * len(places)
 
 
 def test_a_read_from_before_a_link_does_not_confirm_it(kafka):
     former = Owner(kafka)
     former.write(1, "a")
-    former.store.renew(HERE)
+    former = Owner(kafka)
     former.write(2, "a")
     successor = Owner(kafka)
     for offset in (3, 4, 5):
         successor.write(offset, "x")
-    former.store.renew(HERE)
     former.write(9, "a")
     assert Owner(kafka).content() == b"a"
 

@@ -69,7 +69,7 @@ class Topic:
         return asyncio.run(store.write(self, HERE, offset, snapshot(state)))  # type: ignore[arg-type]
 
     def chunks(self) -> list[bytes]:
-        return [r.key for r in self.compacted() if b"manifest" not in r.key]
+        return [r.key for r in self.compacted() if r.key.rpartition(b"|")[2].isdigit()]
 
     def manifests(self) -> list[bytes]:
         return [r.key for r in self.compacted() if b"manifest" in r.key]
@@ -145,7 +145,7 @@ def test_restored_state_continues_like_the_uninterrupted_one(data: st.DataObject
         batch = batch_of(records, FIELDS)
         made, again = straight.process(batch)[0], restarted.process(batch)[0]
         assert as_text(made) == as_text(again)
-        what = data.draw(st.sampled_from(["nothing", "checkpoint", "restart", "rebalance"]))
+        what = data.draw(st.sampled_from(["nothing", "checkpoint", "restart"]))
         if not records:  # the same offset as that of the previous one
             continue
         if what != "nothing":
@@ -155,8 +155,6 @@ def test_restored_state_continues_like_the_uninterrupted_one(data: st.DataObject
             found = store.load([HERE])[HERE]["components"]["p"]["arrays"]
             restarted = fresh(log.pipeline, log.upstream_partitions)
             restarted.restore(found)
-        if what == "rebalance":
-            store.renew(HERE)
         # The order in which sessions with the same end are closed, and so the next free place, is not kept.
         if log.pipeline.time == "key" or not isinstance(log.pipeline.window, Session):
             assert different(without_free_places(straight), without_free_places(restarted)) == []
@@ -324,7 +322,6 @@ def test_returning_owner_does_not_rely_on_deleted_chunks() -> None:
     second.load([HERE])
     for offset in (20, 30):
         topic.write(second, offset, table(9000))
-    first.renew(HERE)
     topic.write(first, 40, table(9000))
     found = read_back(topic)
     assert found is not None
@@ -354,7 +351,7 @@ def test_large_snapshots_are_loaded_a_few_at_a_time(monkeypatch: pytest.MonkeyPa
 def test_first_checkpoint_of_a_generation_deletes_the_lower_ones_of_its_partition() -> None:
     topic = Topic()
     new, others = StateId(HERE.topic, 0, 1), [StateId(HERE.topic, 0, 2), StateId(HERE.topic, 1, 0), StateId("t", 0, 0)]
-    for place in (HERE, *others):
+    for place in (*others, HERE):
         asyncio.run(topic.store().write(topic, place, 1, snapshot(table(3))))  # type: ignore[arg-type]
     store = topic.store()
     assert store.load([new]) == {}

@@ -1,0 +1,103 @@
+"""Follow which keys the checkpoint topic has, reading only new records.
+
+Kafka removes the tombstones of this topic after a minute, so a reader can miss a deletion. It never misses a key or its newest
+value. Where a missed deletion would do harm, use `KeyIndex.read_exactly`.
+"""
+
+import asyncio
+import threading
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, field
+from itertools import count
+from typing import NamedTuple
+
+# Missed deletions would take memory for good, so every so many reads of a partition are exact.
+READS_PER_EXACT_READ = 1_000
+
+
+class StoredRecord(NamedTuple):
+    """A record of the checkpoint topic."""
+
+    partition: int
+    offset: int
+    key: bytes
+    value: bytes | None
+
+
+# By partition: a first and a last offset (None: the end).
+OffsetSpans = Mapping[int, tuple[int, int | None]]
+ReadTopic = Callable[[OffsetSpans], Iterator[StoredRecord]]
+# The newest record of each key that is not deleted, in the order of their offsets. The values of chunks are empty.
+RecordsByKey = dict[bytes, StoredRecord]
+
+
+@dataclass(slots=True)
+class _PartitionIndex:
+    records: RecordsByKey = field(default_factory=dict)
+    next_offset: int = 0
+    reads: int = 0
+
+    def add(self, record: StoredRecord) -> None:
+        self.next_offset = record.offset + 1
+        self.records.pop(record.key, None)
+        if record.value is not None:
+            is_chunk = record.key.rpartition(b"|")[2].isdigit()
+            self.records[record.key] = record._replace(value=b"") if is_chunk else record
+
+
+class KeyIndex:
+    """The keys of the checkpoint topic. Reads include all that was acknowledged before the call, or raise `CheckpointError`."""
+
+    def __init__(self, read: ReadTopic) -> None:
+        self._read = read
+        self._partitions: dict[int, _PartitionIndex] = {}
+        # One read at a time: each buffers 50 MB and more, and the others must not occupy threads while they wait.
+        self._turn = asyncio.Lock()
+        # The thread of a cancelled read goes on.
+        self._thread_lock = threading.Lock()
+        # By partition: when its last exact read began, as one of `_moments`, and its result.
+        self._exact_reads: dict[int, tuple[int, RecordsByKey]] = {}
+        self._moments = count()
+
+    def scan(self, spans: OffsetSpans) -> Iterator[StoredRecord]:
+        """Yield all records of some partitions, for a recovery. Later reads continue after them. Blocking."""
+        indexes = {partition: _PartitionIndex() for partition in spans}
+        for record in self._read(dict.fromkeys(spans, (0, None))):
+            indexes[record.partition].add(record)
+            yield record
+        self._partitions.update(indexes)
+
+    async def read(self, partitions: Collection[int]) -> dict[int, RecordsByKey]:
+        """Return the records of partitions, perhaps with some deleted ones."""
+        async with self._turn:
+            return await asyncio.to_thread(self._update, partitions, ())
+
+    async def read_exactly(self, partition: int) -> RecordsByKey:
+        """Return the records without any that was deleted before the call. Callers that wait together share a read."""
+        asked_at = next(self._moments)
+        async with self._turn:
+            began_at, records = self._exact_reads.get(partition, (-1, {}))
+            if began_at < asked_at:
+                began_at = next(self._moments)
+                records = (await asyncio.to_thread(self._update, [partition], [partition]))[partition]
+                self._exact_reads[partition] = began_at, records
+            return records
+
+    def _update(self, partitions: Collection[int], exact_partitions: Collection[int]) -> dict[int, RecordsByKey]:
+        with self._thread_lock:
+            indexes = {number: self._partitions.setdefault(number, _PartitionIndex()) for number in partitions}
+            for record in self._read({number: (index.next_offset, None) for number, index in indexes.items()}):
+                indexes[record.partition].add(record)
+            for number, index in indexes.items():
+                index.reads += 1
+                if number in exact_partitions or index.reads % READS_PER_EXACT_READ == 0:
+                    self._drop_missed_deletions(number, index)
+            return {number: index.records.copy() for number, index in indexes.items()}
+
+    def _drop_missed_deletions(self, partition: int, index: _PartitionIndex) -> None:
+        """Read a partition again. Kafka removes a record before its tombstone, so a missed deletion shows now."""
+        second_pass = _PartitionIndex()
+        for record in self._read({partition: (0, None)}):
+            second_pass.add(record)
+        index.records = second_pass.records
+        index.next_offset = second_pass.next_offset
