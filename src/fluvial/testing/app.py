@@ -15,7 +15,7 @@ from fluvial.testing.kafka import HEARTBEAT_SECONDS, FencedError, Group, NotAMem
 from fluvial.testing.loop import Process
 from fluvial.transport.app import BatchTopic, Positions, Revoked
 from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
-from fluvial.transport.gaps import GapPolicy, start_offsets
+from fluvial.transport.gaps import Gap, GapPolicy, start_offsets
 from fluvial.transport.messages import columns_of
 
 COMMIT_SECONDS = 2.8
@@ -191,7 +191,7 @@ class SimulatedApp:
         tasks = [asyncio.create_task(self._agent(topic, f)) for topic, f in self._agents]
         tasks += [asyncio.create_task(self._timer(s, f)) for s, f in self._timers]
         tasks += [asyncio.create_task(self._task(function)) for function in self._tasks]
-        tasks += [asyncio.create_task(self._fetch()), asyncio.create_task(self._commits())]
+        tasks += [asyncio.create_task(self._task(self._fetch)), asyncio.create_task(self._commits())]
         for topic in self._topics:
             self._kafka.listen(topic, self._process, self.wake)
         try:
@@ -316,6 +316,9 @@ class SimulatedApp:
         if len(stream.waiting) >= self._buffered:
             return
         first = prefix.delivered
+        log_start, log_end = self._kafka.bounds(tp.topic, tp.partition)
+        if first < log_start:
+            raise self._gaps.error([Gap(tp.topic, tp.partition, first, log_start, log_end)])
         records, end = self._kafka.fetch(tp.topic, tp.partition, first, limit)
         if end <= first:
             return
@@ -326,13 +329,13 @@ class SimulatedApp:
             end,
             len(records),
             lambda: columns_of(tp.topic, tp.partition, records, end),
-            log_end=self._kafka.topics[tp.topic][tp.partition].end,
+            log_end=log_end,
         )
         pending = PendingBatch(tp, batch, prefix, self.generation)
         prefix.deliver(pending, end)
         stream.waiting.append(pending)
         stream.filled.set()
-        if end < self._kafka.topics[tp.topic][tp.partition].end:
+        if end < log_end:
             self.wake()
 
     async def _commits(self) -> None:

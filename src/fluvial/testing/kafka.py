@@ -27,10 +27,11 @@ REBALANCE_SECONDS = 20.0
 
 @dataclass(slots=True)
 class Log:
-    """The log of a partition; ``end`` is its end offset."""
+    """The log of a partition; ``end`` is its end offset, and retention has deleted the offsets before ``start``."""
 
     records: list[PlainRecord] = field(default_factory=list)
     end: int = 0
+    start: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +147,8 @@ class SimulatedKafka:
 
     def bounds(self, topic: str, partition: int) -> tuple[int, int]:
         """Return a partition's first offset and end offset."""
-        return 0, self.topics[topic][partition].end
+        log = self.topics[topic][partition]
+        return log.start, log.end
 
     def compact(self, topic: str) -> None:
         """Keep only the last record of every key."""
@@ -270,6 +272,7 @@ class Group:
             member.pending_join = future
         else:
             member = self.members.setdefault(name, _Member(name, instance_id, topics, 0.0))
+            member.topics = topics
             member.pending_join, member.last_heartbeat = future, self.loop.time()
             self._start_rebalance()
         self._complete_if_all_joined()

@@ -65,6 +65,9 @@ class VirtualTime:
     def monotonic(self) -> float:
         return self._kafka.loop.time()
 
+    def thread_time(self) -> float:
+        return 0.0  # computation takes no time
+
     def time(self) -> float:
         return self._kafka.now_ms / 1000
 

@@ -80,7 +80,9 @@ class CqlCassandra(SimulatedCassandra):
 
     def execute(self, query: str, parameters: Any = ()) -> Result | None:
         """Execute a statement at once, and return the rows of a SELECT or the outcome of a conditional write."""
-        text = " ".join(query.replace('"', "").replace("%s", "?").split())
+        # Names lose their quotes. Texts, such as the JSON in the comment of a view's table, stay as they are.
+        unquoted = re.sub(r"('[^']*')|\"", r"\1", query)
+        text = " ".join(unquoted.replace("%s", "?").split())
         if text.startswith(("USE ", "CREATE KEYSPACE ")):
             return None
         handlers = {
@@ -94,6 +96,8 @@ class CqlCassandra(SimulatedCassandra):
             r"(?P<options> WITH .+)": self._create_table,
             rf"ALTER TABLE {TABLE} ADD (?:IF NOT EXISTS )?(?P<column>\w+) (?P<cql_type>.+)": self._add_column,
             rf"ALTER TABLE {TABLE} DROP (?P<column>\w+) USING TIMESTAMP (?P<timestamp>\d+)": self._drop_column,
+            rf"ALTER TABLE {TABLE} WITH (?P<options>.+)": self._alter_options,
+            rf"DROP TABLE (?:IF EXISTS )?{TABLE}": self._drop_table,
         }
         for pattern, handler in handlers.items():
             if match := re.fullmatch(pattern, text):
@@ -124,15 +128,17 @@ class CqlCassandra(SimulatedCassandra):
         rows = list(filter(self._parse_conditions(spec, where, parameters), self._read_in_order(spec)))
         if order and order.lower() != spec.clustering[0][1]:
             rows.reverse()
-        names = tuple(columns.split(", "))
+        names = [column.split(" AS ")[0] for column in columns.split(", ")]
+        aliases = tuple(column.split(" AS ")[-1] for column in columns.split(", "))
         if unknown := [name for name in names if name not in spec.columns and not name.startswith("WRITETIME(")]:
             raise InvalidRequest(f"Undefined column name {unknown[0]} in table {table}")
-        selected = [_row_class(names)(*map(row.get, names)) for row in rows]
+        selected = [_row_class(aliases)(*map(row.get, names)) for row in rows]
         if distinct:
             selected = list(dict.fromkeys(selected))
         if limit:
             selected = selected[: next(parameters) if limit == "?" else int(limit)]
-        return Result(selected, {name: spec.columns.get(name, "bigint") for name in names})
+        types = [spec.columns.get(name, "bigint") for name in names]
+        return Result(selected, dict(zip(aliases, types, strict=True)))
 
     def _read_in_order(self, spec: TableSpec) -> list[Row]:
         rows = [
@@ -215,8 +221,16 @@ class CqlCassandra(SimulatedCassandra):
         types = dict(re.findall(r"(\w+) (\w+(?:<.+?>+)?)", columns))
         partition_key, _, clustering = key.partition(")" if key.startswith("(") else ",")
         order = tuple((name, "desc" if f"{name} DESC" in options else "asc") for name in re.findall(r"\w+", clustering))
-        comment = options.partition("comment = ")[2].strip("'")
+        comment = _parse_comment(options)
         self.tables.setdefault(table, TableSpec(table, types, tuple(re.findall(r"\w+", partition_key)), order, comment))
+
+    def _alter_options(self, parameters, *, table, options) -> None:
+        spec = self._find_table(table)
+        self.tables[table] = replace(spec, note=_parse_comment(options) or spec.note)
+
+    def _drop_table(self, parameters, *, table) -> None:
+        for by_table in (self.tables, self._tombstones, self._dropped_at, *(replica.rows for replica in self.replicas)):
+            by_table.pop(table, None)
 
     def _add_column(self, parameters, *, table, column, cql_type) -> None:
         spec = self._find_table(table)
@@ -242,6 +256,11 @@ class CqlCassandra(SimulatedCassandra):
         }[table]
         names = tuple(columns.split(", "))
         return Result([_row_class(names)(*(row[name] for name in names)) for row in rows], {})
+
+
+def _parse_comment(options: str) -> str:
+    match = re.search(r"comment = '((?:[^']|'')*)'", options)
+    return match[1].replace("''", "'") if match else ""
 
 
 def _describe_column(spec: TableSpec, name: str) -> Row:

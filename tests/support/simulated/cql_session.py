@@ -29,6 +29,7 @@ class CqlSession(SimulatedSession):
 
     def __init__(self, cassandra: CqlCassandra, settings, purpose, *, keyspace=None) -> None:
         super().__init__(cassandra, current_process(), settings.keyspace)
+        self.keyspace = keyspace
         for name, table in self.cluster.metadata.keyspaces[settings.keyspace].tables.items():
             table.name = name
             table.options = {"comment": cassandra.tables[name].note}

@@ -66,7 +66,11 @@ MAX_STEPS = 1_000_000
 ATTEMPTS_WITHOUT_FAULTS = 3
 KILLED_COMMANDS = 0.3
 # A worker rightly stops if its declaration is not applied yet, or if it has missed a change while it was paused.
-REFUSALS = ("has changed since the last checkpoint", "in the deployment that this worker has read")
+REFUSALS = (
+    "has changed since the last checkpoint",
+    "in the deployment that this worker has read",
+    "created again since the start of this worker",
+)
 
 
 class DeployedApp(SimulatedApp):
@@ -126,6 +130,10 @@ class SimulatedDeployment(Simulation):
             await asyncio.sleep(self.rng.uniform(1, 10))
         self.unexpected_exits.append(f"{name} still fails without faults: {error!r}")
 
+    def is_justified(self, error: FluvialError) -> bool:
+        """Return whether a service is right to stop with this error."""
+        return isinstance(error, CheckpointError) and any(refusal in error.message for refusal in REFUSALS)
+
     async def _run_to_end(self, process: Process, command: Callable[[], Any]) -> None:
         await blocking.run_blocking(command)
         process.kill(SystemExit(0))
@@ -154,8 +162,8 @@ class SimulatedDeployment(Simulation):
         service.app = apps[0] if apps else None
         try:
             await run_apps(apps, wait_for_revision(settings, deployment.revision))
-        except CheckpointError as error:
-            if not any(refusal in error.message for refusal in REFUSALS):
+        except FluvialError as error:
+            if not self.is_justified(error):
                 raise
             self.trace.note(f"{service.name} stops: {error}")
 

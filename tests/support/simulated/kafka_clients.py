@@ -17,6 +17,7 @@ from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import Group, Log, SimulatedKafka
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.transport.reading import OffsetGoneError
 from support.simulated import blocking
 
 
@@ -46,6 +47,24 @@ class Brokers:
 
     def log(self, topic: str, partition: int) -> Log:
         return self.kafka.topics[topic][partition]
+
+    def expire(self, topic: str, partition: int, end: int) -> list[PlainRecord]:
+        """Do what the topic's settings ask for once the records before an offset are old. Return the removed ones."""
+        log = self.log(topic, partition)
+        config = self.configs[topic]
+        policy = config.get("cleanup.policy", "delete")
+        old_records = [record for record in log.records if record.offset < end]
+        if "delete" in policy and config.get("retention.ms") != "-1":
+            log.start = max(log.start, end)
+            removed = old_records
+        elif "compact" in policy:
+            newest = {record.key: record for record in old_records}
+            removed = [record for record in old_records if record is not newest[record.key] or record.value is None]
+        else:
+            removed = []
+        removed_offsets = {record.offset for record in removed}
+        log.records = [record for record in log.records if record.offset not in removed_offsets]
+        return removed
 
     def draw_delay(self) -> float:
         """Return the seconds until a request is answered."""
@@ -83,6 +102,12 @@ class SimulatedAdmin:
 
         return self._answer_each(resources, describe)
 
+    def incremental_alter_configs(self, resources, **options):
+        def alter(resource):
+            self._brokers.configs[resource.name] |= {entry.name: entry.value for entry in resource.incremental_configs}
+
+        return self._answer_each(resources, alter)
+
     def describe_consumer_groups(self, groups, **options):
         def describe(group):
             members = self._brokers.group(group).members
@@ -101,7 +126,7 @@ class SimulatedAdmin:
         log = self._brokers.log(place.topic, place.partition)
         none = SimpleNamespace(offset=-1, timestamp=-1)
         if spec is OffsetSpec.earliest():
-            return SimpleNamespace(offset=0, timestamp=-1)
+            return SimpleNamespace(offset=log.start, timestamp=-1)
         if spec is OffsetSpec.latest():
             return SimpleNamespace(offset=log.end, timestamp=-1)
         if spec is OffsetSpec.max_timestamp():
@@ -250,6 +275,8 @@ class SimulatedLogReader:
 
     def _fetch(self, topic, partition):
         first = self._positions[topic, partition]
+        if first < self._brokers.log(topic, partition).start:
+            raise OffsetGoneError((topic, partition), first)
         records, end = self._brokers.kafka.fetch(topic, partition, first, 4 * self._fetching.max_records)
         self._positions[topic, partition] = end
         read_columns = partial(columns_of, topic, partition, records, end)
