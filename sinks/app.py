@@ -38,6 +38,7 @@ from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy
 from fluvial.transport.joined_batches import read_records
 from fluvial.transport.lag import GroupMetrics
+from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.publisher import ProducerRecord, Publisher, traceparents
 from fluvial.transport.triggers import Trigger
 
@@ -73,6 +74,7 @@ class SinkTopic:
     dead_letters: MakeDeadLetters
     erased_offsets: ErasedOffsets = field(default_factory=dict)
     erased_windows: Sequence[ErasedWindows] = ()
+    outdated: OffsetBitmaps = field(default_factory=OffsetBitmaps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -261,7 +263,7 @@ class Sink:
         """Write consecutive batches of one partition, and acknowledge them."""
         try:
             topic = self._topics[batches[0].topic]
-            records, slices = await self._in_thread(partial(_read_slices, batches, topic.erased_offsets))
+            records, slices = await self._in_thread(partial(_read_slices, batches, topic))
             errors = await self._write_slices(records, slices)
             await self._publish_dead_letters(records, sorted(errors, key=lambda error: error.row))
             if len(records):
@@ -472,11 +474,14 @@ class Sink:
         return self._publisher
 
 
-def _read_slices(batches: Sequence[FetchedBatch], erased: ErasedOffsets) -> tuple[RecordColumns, list[I64]]:
+def _read_slices(batches: Sequence[FetchedBatch], topic: SinkTopic) -> tuple[RecordColumns, list[I64]]:
     records = read_records(batches)
-    if (offsets := erased.get((records.topic, records.partition))) is not None:
+    is_erased = topic.outdated.contains(records)
+    if (offsets := topic.erased_offsets.get((records.topic, records.partition))) is not None:
+        is_erased |= np.isin(records.offset, offsets)
+    if is_erased.any():
         # Deletions are never skipped: a backup, or a worker that repeats its output, can have brought their rows back.
-        records = select_records(records, np.flatnonzero(is_deletion(records) | ~np.isin(records.offset, offsets)))
+        records = select_records(records, np.flatnonzero(is_deletion(records) | ~is_erased))
     return records, slices_by_key(records)
 
 

@@ -11,7 +11,7 @@ import re
 from abc import ABC, abstractmethod
 from bisect import bisect_left, bisect_right
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -22,6 +22,7 @@ import pyarrow as pa
 
 from fluvial.api.formats import dumps, json_rows
 from fluvial.api.problems import ApiError
+from fluvial.archive.erased_values import redact_values
 from fluvial.archive.events import field_array, field_type
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource
@@ -36,7 +37,7 @@ from fluvial.query.plan import limited
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deletions import blank_fields, is_deletion
-from fluvial.transport.erased import ErasedRowFilter
+from fluvial.transport.erased import ErasedRowFilter, ErasedWindows
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.reading import LogReader
@@ -48,6 +49,7 @@ START_SECONDS = 3.0
 Positions = Mapping[int, int]
 _ID = re.compile(r"\d{1,5}:\d{1,19}(,\d{1,5}:\d{1,19}){0,4095}", re.ASCII)
 GAP = '{"reason":"rows after your last event are no longer in the log"}'
+ERASED_GAP = '{"reason":"an erasure has removed deletions after your last event"}'
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,20 +59,32 @@ class LiveRow:
     key: str
     next_offset: int
     json: str
-    kind: Literal["row", "delete"] = "row"
+    kind: Literal["row", "delete", "gap"] = "row"
 
 
 @dataclass(frozen=True)
 class LiveBatch:
-    """Rows of one partition up to ``next_offset``; ``watermark_ms``: the latest end of a final window among them."""
+    """Rows of one partition up to ``next_offset``; ``watermark_ms``: the latest end of a final window among them.
+
+    ``gap_offset`` is the offset of the first deletion that is left out because it is erased. Clients may still have its row.
+    """
 
     partition: int
     rows: tuple[LiveRow, ...]
     next_offset: int
     watermark_ms: int | None = None
+    gap_offset: int | None = None
 
     def select(self, keys: frozenset[str], prefix: str) -> tuple[LiveRow, ...]:
         """Return the rows of ``keys`` (empty: all) that begin with ``prefix``, in order. All subscribers share the index."""
+        rows = self._select_rows(keys, prefix)
+        if self.gap_offset is None:
+            return rows
+        # For every key, or the gap would show which one was erased.
+        before = bisect_right(rows, self.gap_offset, key=lambda row: row.next_offset)
+        return (*rows[:before], LiveRow("", self.gap_offset + 1, ERASED_GAP, "gap"), *rows[before:])
+
+    def _select_rows(self, keys: frozenset[str], prefix: str) -> tuple[LiveRow, ...]:
         if keys:
             found = [key for key in keys & self._keys if key.startswith(prefix)]
         elif prefix:
@@ -320,8 +334,12 @@ class LiveHub:
 
         if after is not None:
             async with self._catching_up:
+                has_sent_gap = False
                 async for event in self._read_missed(table, subscriber, after, sent):
-                    yield event
+                    # A client reads the table again after a gap, which makes up for all that it has missed.
+                    if event.kind != "gap" or not has_sent_gap:
+                        yield event
+                    has_sent_gap |= event.kind == "gap"
             if any(sent[p] < at for p, at in subscriber.positions.items()):
                 yield end_event(subscriber.ended, sent)
                 return
@@ -509,11 +527,16 @@ class _Encoder(ABC):
         """Return the rows of a batch that are not erased. Call it in a thread."""
         records = fetched.columns()
         rows = self._decoder.decode(records)
-        remaining = replace(rows, ok=rows.ok & ~erased.find_erased(records, rows))
-        return self.of_columns(records, remaining, fetched.next_offset)
+        is_erased = erased.find_erased(records, rows)
+        batch = self.of_columns(records, replace(rows, ok=rows.ok & ~is_erased), fetched.next_offset, erased.windows)
+        if is_erased.any() and len(deletions := records.offset[is_erased & is_deletion(records)]):
+            return replace(batch, gap_offset=int(deletions[0]))
+        return batch
 
     @abstractmethod
-    def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
+    def of_columns(
+        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
+    ) -> LiveBatch:
         """Return the rows of decoded results."""
 
 
@@ -524,7 +547,9 @@ class LiveViewEncoder(_Encoder):
         super().__init__(decoder)
         self._layout = layout
 
-    def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
+    def of_columns(
+        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
+    ) -> LiveBatch:
         """Return the rows of decoded results."""
         from fluvial.columnar.view_rows import fields_to_cells  # loads DuckDB
         from fluvial.columnar.view_values import read_values
@@ -549,14 +574,16 @@ class LiveRowEncoder(_Encoder):
         self._key = pipeline.table.partition_key
         self._aggregates = pipeline.short_form_columns
 
-    def of_columns(self, records: RecordColumns, events: EventColumns, next_offset: int) -> LiveBatch:
+    def of_columns(
+        self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
+    ) -> LiveBatch:
         """Return the rows of decoded results."""
         good = np.flatnonzero(events.ok)
         columns = {}
         for name, avro in self._fields.items():
             column = take(events.columns[name], good)
             columns[name] = field_array(column, field_type(avro, column))
-        columns = limited(columns, self._aggregates)
+        columns = limited(redact_values(columns, erased), self._aggregates)
         batch = pa.RecordBatch.from_arrays(list(columns.values()), list(columns))
         rows = _encode_rows(records, good, batch, [columns[name] for name in self._key], blank_fields(self._fields))
         return LiveBatch(records.partition, rows, next_offset, _watermark(events, good))

@@ -12,6 +12,7 @@ from typing import TypeVar
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from fluvial.archive.erasing import OutdatedFilter
 from fluvial.archive.locations import storage_at
 from fluvial.archive.microseconds import archived_time_units, format_in_microseconds, milliseconds_error
 from fluvial.archive.reader import RECORDS, Place, TimeUnit, archived_files, archived_partitions, open_file
@@ -21,9 +22,10 @@ from fluvial.columnar.records import EVERY_PARTITION
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin, partition_counts
-from fluvial.transport.erased import NOTHING_ERASED, read_erased, without_erased
+from fluvial.transport.erased import NOTHING_ERASED, read_erased, read_outdated, without_erased
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.gaps import AcceptedGaps, Gap
+from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.reading import LogReader, OffsetGoneError
 
@@ -143,6 +145,7 @@ class Archiver:
         self._first: dict[PartitionId, int] = {}
         self._ids: Mapping[str, str] = {}
         self._erased = NOTHING_ERASED
+        self._outdated = OutdatedFilter(self._storage, OffsetBitmaps())
         self._pool = ThreadPoolExecutor(2, "fluvial-archive")
         self.archived = {topic: ArchiveCounts(topic) for topic in dict.fromkeys(topics)}
 
@@ -161,6 +164,8 @@ class Archiver:
             admin = KafkaAdmin.connect(self._kafka)
             self._ids = await asyncio.to_thread(admin.topic_ids, list(self.archived))
             self._erased = await asyncio.to_thread(read_erased, self._kafka, list(self.archived))
+            outdated = await asyncio.to_thread(read_outdated, self._kafka, list(self.archived))
+            self._outdated = OutdatedFilter(self._storage, outdated)
             for topic in self.archived:
                 await self._in_thread(self._choose_time_unit, topic)
             await self._open(selected_partitions(counts, self._partitions))
@@ -258,7 +263,7 @@ class Archiver:
 
     def _write(self, batch: FetchedBatch) -> tuple[PartitionId, int, list[ArchiveFile]]:
         place = (batch.topic, batch.partition)
-        records = without_erased(batch.columns(), self._erased)
+        records = self._outdated.apply(without_erased(batch.columns(), self._erased))
         self._started.setdefault(place, self._clock())
         finished = self._writers[place].write(records, batch.log_append_time(records.offset))
         return place, len(records), finished

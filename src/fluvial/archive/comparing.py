@@ -16,7 +16,7 @@ from fluvial.columnar.records import EVERY_PARTITION, I64, RecordColumns
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import partition_counts
-from fluvial.transport.erased import read_erased, without_erased
+from fluvial.transport.erased import read_erased, read_outdated, select_records, without_erased
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.reading import LogReader, read_batches
 
@@ -84,6 +84,7 @@ async def compare_with_log(
     found = {topic: Comparison(topic) for topic in topics}
     counts = await asyncio.to_thread(partition_counts, kafka, set(found))
     erased = await asyncio.to_thread(read_erased, kafka, list(found))
+    outdated = await asyncio.to_thread(read_outdated, kafka, list(found))
     places = selected_partitions(counts, partitions)
     async with LogReader(kafka, found) as reader:
         bounds = await reader.bounds(places)
@@ -110,6 +111,7 @@ async def compare_with_log(
                     continue  # only the first difference of a partition is reported
                 end = min(batch.next_offset, ranges[topic][batch.partition][1])
                 records = without_erased(await asyncio.to_thread(batch.columns), erased)
+                records = select_records(records, np.flatnonzero(~outdated.contains(records)))
                 if difference := await asyncio.to_thread(_compare, comparison, rows[batch.partition], records, end):
                     comparison.differences.append(difference)
                     del rows[batch.partition]

@@ -9,6 +9,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.archive.cells import RECORD
+from fluvial.archive.erased_values import redact_values
 from fluvial.archive.reader import EVENTS, RESULTS
 from fluvial.archive.writer import RowFormat
 from fluvial.avro.decoder import Decoder
@@ -105,7 +106,7 @@ def event_row_format(
                 )
                 for name, kind in types.items()
             }
-        arrays += limited(columns, aggregates).values()
+        arrays += limited(redact_values(columns, erased), aggregates).values()
         arrays += [pa.array(is_deletion(records)[rows])] if is_view else []
         arrays.append(pa.array([why[i] for i in rows.tolist()], pa.string()))
         return pa.RecordBatch.from_arrays(arrays, schema=made)

@@ -51,10 +51,12 @@ def erase(
         typer.echo(f"Nothing is stored under {name} {value} that can be erased.", err=True)
     typer.echo("\nThe id may remain in these places, from which single records cannot be deleted:")
     typer.echo(columns(("PLACE", "UNTIL"), [(r.place, r.until) for r in erasure.remaining()]))
+    typer.echo("\nIt also remains in archives that neither --archive nor the settings name.")
     if names := ", ".join(view.name for view in erasure.awaited_views):
         typer.echo(
             f"\nWorkers and sinks erase it from {names}. If none are running, this command runs them until then."
         )
+        typer.echo("Live streams and archives of these views lose the former versions of all rows.")
     if dry_run or not (found or erasure.may_be_unfinished):
         return
     # If nothing was found, this only completes an erasure that was confirmed earlier.

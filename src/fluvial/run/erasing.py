@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from fluvial.correct.rebuild import UnfinishedError
 from fluvial.correct.rebuild.progress import RebuildProgress
+from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
@@ -22,7 +23,8 @@ def wait_for_views(settings: Settings, catalog: Catalog, views: Sequence[Planned
     try:
         services = Services(settings, catalog, report)
         services.wait_for_workers(RebuildProgress(settings, read_deployment(settings), views), "views")
-        services.wait_for_sinks([view.result_topic for view in views])
+        alert_topics = [settings.kafka.topic(ALERTS_TOPIC)] if any(view.declared.alert for view in views) else []
+        services.wait_for_sinks([*(view.result_topic for view in views), *alert_topics])
     except FluvialError as e:
         names = ", ".join(view.name for view in views)
         raise UnfinishedError(

@@ -29,7 +29,7 @@ from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target,
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
-from fluvial.transport.erased import read_erased_rows
+from fluvial.transport.erased import read_erased_rows, read_outdated
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.verify.stores.losses import StoreCheck
@@ -175,6 +175,8 @@ def build_sink(
         topics.append(SinkTopic(readings, readings_target(settings.sink.raw_retention_days), decoder, unwritten))
     erased_offsets, erased_windows = read_erased_rows(settings.kafka, [topic.name for topic in topics])
     topics = [replace(t, erased_offsets=erased_offsets, erased_windows=erased_windows.get(t.name, ())) for t in topics]
+    outdated = read_outdated(settings.kafka, [topic.name for topic in topics])
+    topics = [replace(topic, outdated=outdated) for topic in topics]
     session: Any = connect(settings.cassandra, "write")
     try:
         sink = WatchedSink(

@@ -1,7 +1,8 @@
 """The list of erased records, which Kafka still has: sinks, replays, archives, live rows and redrives ignore them.
 
 Kafka cannot delete single records, so `fluvial erase` stores their offsets in a compacted topic. Windows that are open at that
-time publish further rows, whose offsets are not known yet; `ErasedWindows` describes these. The list contains no ids.
+time publish further rows, whose offsets are not known yet; `ErasedWindows` describes these. The outdated rows of views are
+too many for lists of offsets, and are stored as bitmaps. The list contains no ids.
 """
 
 import base64
@@ -12,7 +13,7 @@ import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 
@@ -21,6 +22,7 @@ from fluvial.columnar.view_layout import EXACT
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.control import ControlTopic
+from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.offsets import PartitionId
 
 ERASED_TOPIC = "fluvial.erased-records"
@@ -29,6 +31,8 @@ OFFSETS_PER_RECORD = 100_000
 
 ErasedOffsets = Mapping[PartitionId, I64]
 NOTHING_ERASED: ErasedOffsets = {}
+# Every entry has a partition and offsets, so that earlier releases can read the list.
+_NO_OFFSETS = np.zeros(0, np.int64)
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,6 +40,7 @@ class ErasedWindows:
     """The rows of some ids in a result topic: those that start at or before ``until_ms``, up to a generation.
 
     These are the rows that an erasure hides in the table. The ids, which are values of ``field``, are stored as salted hashes.
+    If ``part`` is "values", the field is an aggregate: the rows stay, and lose these values in all generations.
     """
 
     field: str
@@ -43,6 +48,7 @@ class ErasedWindows:
     hashes: frozenset[str]
     until_ms: int
     generation: int
+    part: Literal["windows", "values"] = "windows"
 
     @classmethod
     def of(cls, field: str, ids: Iterable[bytes], until_ms: int, generation: int) -> "ErasedWindows":
@@ -67,6 +73,8 @@ def erased_rows(rows: EventColumns, windows: Sequence[ErasedWindows]) -> Mask:
     """Return which rows of a result topic are erased. Only rows from before an erasure cost more than a comparison."""
     is_erased = np.zeros(len(rows), np.bool_)
     for erased in windows:
+        if erased.part == "values":
+            continue
         if erased.field not in rows.columns or EXACT in rows.columns:
             continue  # the pipeline has another key now, or a view has replaced it
         is_old = rows.longs("window_start").values <= erased.until_ms
@@ -141,13 +149,61 @@ def read_erased_rows(
         TransportError: Kafka does not answer.
     """
     entries = _read_entries(kafka, topics)
+    return _offsets_of(entries), _windows_of(entries)
+
+
+def _windows_of(entries: Iterable[Mapping[str, Any]]) -> Mapping[str, Sequence[ErasedWindows]]:
     windows: dict[str, list[ErasedWindows]] = defaultdict(list)
     for entry in entries:
-        if stored := entry.get("windows"):
-            hashes = frozenset(stored["hashes"])
-            erased = ErasedWindows(stored["field"], stored["salt"], hashes, stored["until_ms"], entry["generation"])
-            windows[entry["topic"]].append(erased)
-    return _offsets_of(entries), dict(windows)
+        for part in ("windows", "values"):
+            if stored := entry.get(part):
+                hashes = frozenset(stored["hashes"])
+                windows[entry["topic"]].append(
+                    ErasedWindows(
+                        stored["field"], stored["salt"], hashes, stored["until_ms"], entry["generation"], part
+                    )
+                )
+    return dict(windows)
+
+
+def read_outdated(kafka: KafkaSettings, topics: Iterable[str] | None = None) -> OffsetBitmaps:
+    """Return the records of result topics that were erased because newer ones had replaced them. Blocking.
+
+    Some are deletions, which a reader still needs if it has their rows.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    return _outdated_of(_read_entries(kafka, topics))
+
+
+def _outdated_of(entries: Iterable[Mapping[str, Any]]) -> OffsetBitmaps:
+    outdated = OffsetBitmaps()
+    for entry in entries:
+        if stored := entry.get("outdated"):
+            outdated.add_block(
+                (entry["topic"], entry["partition"], stored["block"]), base64.b64decode(stored["bitmap"])
+            )
+    return outdated
+
+
+def store_outdated(kafka: KafkaSettings, outdated: OffsetBitmaps) -> None:
+    """Add such records to the list. An entry replaces the former one of its block. Blocking.
+
+    Raises:
+        TransportError: Kafka does not accept it.
+    """
+    listed = read_outdated(kafka, {topic for topic, _, _ in outdated.blocks})
+    entries = {}
+    for block, bitmap in outdated.blocks.items():
+        former_bitmap = listed.blocks.get(block)
+        listed.add_block(block, bitmap)
+        if listed.blocks[block] != former_bitmap:
+            topic, partition, number = block
+            stored = {"block": number, "bitmap": base64.b64encode(listed.blocks[block]).decode()}
+            entries[f"{topic}[{partition}]~{number}"] = _entry(topic, partition, 0, _NO_OFFSETS) | {"outdated": stored}
+    if entries:
+        _write_entries(kafka, entries)
 
 
 class ErasedRowFilter:
@@ -159,7 +215,8 @@ class ErasedRowFilter:
         self._admin = KafkaAdmin.connect(kafka)
         self._list_ends: Mapping[PartitionId, int] = {}
         self._offsets = NOTHING_ERASED
-        self._windows: Sequence[ErasedWindows] = ()
+        self._outdated = OffsetBitmaps()
+        self.windows: Sequence[ErasedWindows] = ()
 
     def refresh(self) -> None:
         """Read the list again if it has grown, which one request shows.
@@ -173,14 +230,16 @@ class ErasedRowFilter:
             places = partitions_of({topic: shape.partitions for topic, shape in shapes.items()})
         ends = self._admin.end_offsets(places)
         if ends != self._list_ends and any(ends.values()):
-            self._offsets, windows = read_erased_rows(self._kafka, [self._topic])
-            self._windows = windows.get(self._topic, ())
+            entries = _read_entries(self._kafka, [self._topic])
+            self._offsets = _offsets_of(entries)
+            self._outdated = _outdated_of(entries)
+            self.windows = _windows_of(entries).get(self._topic, ())
         self._list_ends = ends
 
     def find_erased(self, records: RecordColumns, rows: EventColumns) -> Mask:
         """Return which of the decoded records were erased before the last `refresh`."""
         is_listed = np.isin(records.offset, self._offsets.get((records.topic, records.partition), ()))
-        return is_listed | erased_rows(rows, self._windows)
+        return is_listed | self._outdated.contains(records) | erased_rows(rows, self.windows)
 
 
 def store_erased(
@@ -200,9 +259,7 @@ def store_erased(
     entries: dict[str, dict[str, Any]] = {}
     for topic, rows in (windows or {}).items():
         stored = {"field": rows.field, "salt": rows.salt, "hashes": sorted(rows.hashes), "until_ms": rows.until_ms}
-        # With a partition and no offsets, so that earlier versions can read the list.
-        no_offsets = _entry(topic, 0, rows.generation, np.zeros(0, np.int64))
-        entries[f"{topic}#{rows.salt}"] = no_offsets | {"windows": stored}
+        entries[f"{topic}#{rows.salt}"] = _entry(topic, 0, rows.generation, _NO_OFFSETS) | {rows.part: stored}
     marked = {"views": asdict(views)} if views else {}
     for (topic, partition), offsets in sorted(erased.items()):
         for at in range(0, len(offsets), OFFSETS_PER_RECORD):
@@ -242,8 +299,8 @@ def _read_entries(kafka: KafkaSettings, topics: Iterable[str] | None) -> list[di
 def _offsets_of(entries: Iterable[Mapping[str, Any]]) -> ErasedOffsets:
     parts: dict[PartitionId, list[I64]] = defaultdict(list)
     for entry in entries:
-        if "windows" not in entry:
-            parts[entry["topic"], entry["partition"]].append(_unpacked(entry["offsets"]))
+        if len(offsets := _unpacked(entry["offsets"])):
+            parts[entry["topic"], entry["partition"]].append(offsets)
     return {place: np.unique(np.concatenate(offsets)) for place, offsets in parts.items()}
 
 

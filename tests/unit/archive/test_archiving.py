@@ -26,6 +26,7 @@ from fluvial.query.plan import Query, QueryTable, TimeRange
 from fluvial.settings import KafkaSettings, load_settings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.fetch import FetchedBatch
+from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.offsets import PartitionId
 from support.transport import eventually
 
@@ -89,6 +90,7 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
             f"fluvial.archive.{module}.partition_counts", lambda _, topics: dict.fromkeys(topics, len(log.ends))
         )
         monkeypatch.setattr(f"fluvial.archive.{module}.read_erased", lambda *_: {})
+        monkeypatch.setattr(f"fluvial.archive.{module}.read_outdated", lambda *_: OffsetBitmaps())
     monkeypatch.setattr("fluvial.transport.erased.read_erased_rows", lambda *_: ({}, {}))
     monkeypatch.setattr(KafkaAdmin, "connect", lambda _: SimpleNamespace(topic_ids=lambda _: {}))
     return log

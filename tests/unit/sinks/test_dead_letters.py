@@ -18,6 +18,7 @@ from fluvial.run.sink import DeadLetterWriter, build_sink
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.offset_bitmaps import OffsetBitmaps
 
 CATALOG = Catalog((DECLARATION,))
 SCHEMA = load_schema("fluvial.DeadLetter")
@@ -71,6 +72,7 @@ def test_sink_reports_a_cassandra_that_is_still_starting(monkeypatch: pytest.Mon
 
     monkeypatch.setattr("fluvial.run.sink.read_deployment", lambda _: DeploymentRecord())
     monkeypatch.setattr("fluvial.run.sink.read_erased_rows", lambda *_: ({}, {}))
+    monkeypatch.setattr("fluvial.run.sink.read_outdated", lambda *_: OffsetBitmaps())
     monkeypatch.setattr("fluvial.run.sink.connect", lambda *_: "a session")
     monkeypatch.setattr("fluvial.run.sink.close", closed.append)
     monkeypatch.setattr("fluvial.run.sink.WatchedSink", prepares)

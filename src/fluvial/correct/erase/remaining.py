@@ -1,18 +1,16 @@
 """Where an id is stored, where it remains after an erasure, and until when."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from fluvial.parsing.timestamps import datetime_from_ms
-from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.row_schemas import field_kind, without_null
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin
 
 # Kafka's default, for services that do not show the setting.
 SEGMENT_MS = 7 * 86_400_000
 UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
+UNTIL_DELETED = "you delete these files"
 UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
 
 
@@ -58,15 +56,3 @@ def date_text(ms: int) -> str:
         return datetime_from_ms(ms).date().isoformat()
     except OverflowError:
         return "indefinitely"
-
-
-def columns_naming(catalog: Catalog, pipeline: PlannedPipeline, field: str) -> Iterator[str]:
-    """Yield the aggregates of a pipeline that can name an id among others, such as a list of the most active authors."""
-    types = {
-        column["name"]: without_null(column["type"]) for column in catalog.schema_of(pipeline.result_topic)["fields"]
-    }
-    for name, aggregate in pipeline.named_aggregates.items():
-        if field not in pipeline.key and field in dict(aggregate.input_fields()):
-            item = types[name]["items"] if field_kind(types[name]) == "list" else types[name]
-            if field_kind(item) == "text":
-                yield name

@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from uuid import UUID
 
 import numpy as np
@@ -14,15 +15,15 @@ from fluvial.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.archive.erasing import count_archived, erase_archived
 from fluvial.archive.reader import Place
 from fluvial.avro.registry import Registry
-from fluvial.cassandra import DRIVER_ERRORS, connected
+from fluvial.cassandra import DRIVER_ERRORS, cassandra_errors, connected
 from fluvial.columnar.records import I64, RecordColumns
+from fluvial.correct.erase.aggregates import AggregateErasure
 from fluvial.correct.erase.archives import find_missing_archives, list_archives
 from fluvial.correct.erase.remaining import (
     UNTIL_COMPACTION,
     UNTIL_REPROCESSING,
     Found,
     Remaining,
-    columns_naming,
     date_text,
     remaining_in_topics,
 )
@@ -37,7 +38,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
-from fluvial.query import describe_tables
+from fluvial.query import describe_table, describe_tables
 from fluvial.query.tables import CATALOGUE, no_answer
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
@@ -49,11 +50,13 @@ from fluvial.transport.erased import (
     NOTHING_ERASED,
     ErasedWindows,
     read_erased,
+    read_outdated,
     select_records,
     store_erased,
     without_erased,
 )
 from fluvial.transport.messages import write_records
+from fluvial.transport.offset_bitmaps import OffsetBitmaps
 from fluvial.transport.offsets import PartitionId
 
 _INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
@@ -88,10 +91,12 @@ class Erasure:
         self._archives = list_archives(settings, archives)
         self._topics = searched_topics(catalog, name)
         self._erased_before = NOTHING_ERASED
+        self._outdated_before = OffsetBitmaps()
         self._deployment = DeploymentRecord(settings.worker.generation)
         self._offsets: dict[PartitionId, list[I64]] = defaultdict(list)
         # Also by records that were erased before.
         self._topics_with_id: set[str] = set()
+        self._event_offsets: dict[PartitionId, I64] = {}
         self._existing_topics: frozenset[str] = frozenset()
         self._ids_in_use: set[bytes] = set()
         self._expected = ExpectedRows(name)
@@ -100,7 +105,8 @@ class Erasure:
         # The record keys of its versions, by the topic of each lookup.
         self._version_keys: dict[str, list[str]] = defaultdict(list)
         self._searched: dict[str, Mapping[int, tuple[int, int]]] = {}
-        self._views = ViewErasure(settings, catalog, self._subject)
+        self._views = ViewErasure(settings, catalog, self._subject, self._archives)
+        self._aggregates = AggregateErasure(settings, catalog, self._subject, self._archives)
         self._has_views = bool(catalog.views)
 
     def find(self, report: ReportProgress = no_report) -> list[Found]:
@@ -111,6 +117,7 @@ class Erasure:
         """
         self._existing_topics = existing_topics(self._settings.kafka)
         self._erased_before = read_erased(self._settings.kafka)
+        self._outdated_before = read_outdated(self._settings.kafka)
         with self._matchers() as matchers:
             places = [
                 *self._find_in_kafka(matchers, report),
@@ -118,6 +125,8 @@ class Erasure:
                 *(self._views.find(self._searched, self._topics_with_id) if self._has_views else ()),
                 *self._find_in_archives(matchers, report),
             ]
+        shortened = [topic for topic, bounds in self._searched.items() if any(first for first, _ in bounds.values())]
+        places += self._aggregates.find(self._topics_with_id, shortened)
         return [place for place in places if place.count]
 
     def erase(self, report: ReportProgress = no_report) -> None:
@@ -144,6 +153,7 @@ class Erasure:
         store_erased(kafka, offsets, self._settings.worker.generation, views=self._views.read_generations())
         self._deployment = read_deployment(self._settings)
         store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
+        self._aggregates.erase(max(time.time_ns() // 1_000_000, self._expected.newest_ms))
 
     @property
     def awaited_views(self) -> Sequence[PlannedView]:
@@ -158,20 +168,35 @@ class Erasure:
         """
         if not self._has_views:
             return []
-        with self._matchers() as matchers:
-            if any(view.declared.alert for view in self._views.awaited):
-                self._erase_resolutions(next(matcher for matcher in matchers.values() if matcher.topic.is_alerts))
-            return self._views.finish(matchers)
+        if self._views.awaited:
+            self._erase_alerts_and_reports()
+        return self._views.finish()
 
-    def _erase_resolutions(self, matcher: RecordMatcher) -> None:
-        """Erase the records with which views have resolved the id's alerts. In the table, the tombstones hide them."""
-        asyncio.run(self._read_topic(matcher, no_report))
+    def _erase_alerts_and_reports(self) -> None:
+        """Erase those that views have published since `find`, and the alerts that only now turn out to be the id's."""
+        self._subject = replace(self._subject, computed_alerts=self._views.find_computed_alerts())
+        has_alerts = any(view.declared.alert for view in self._views.awaited)
+        names = {topic.name for topic in self._topics if topic.has_reports or (topic.is_alerts and has_alerts)}
+        with self._matchers() as matchers:
+            for name in sorted(names & self._existing_topics):
+                asyncio.run(self._read_topic(matchers[name], no_report))
+                for place in self._archives:
+                    if count_archived(place, name, matchers[name].in_archived):
+                        erase_archived(place, name, matchers[name].in_archived)
         offsets = {
-            place: np.unique(np.concatenate(parts))
-            for place, parts in self._offsets.items()
-            if place[0] == matcher.topic.name
+            place: np.unique(np.concatenate(parts)) for place, parts in self._offsets.items() if place[0] in names
         }
         store_erased(self._settings.kafka, offsets, self._settings.worker.generation)
+        if has_alerts:
+            self._delete_alerts()
+
+    def _delete_alerts(self) -> None:
+        cassandra = self._settings.cassandra
+        with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            tables = SubjectTables(session, self._subject, self._catalog.select_results())
+            lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.pipelines, self._settings.sink))
+            if rows := tables.find(describe_table(session, cassandra.keyspace, ALERTS_TABLE), lifetime):
+                tables.delete(rows, rows.newest_ms, self._generation_of(ALERTS_TABLE))
 
     @property
     def may_be_unfinished(self) -> bool:
@@ -188,21 +213,18 @@ class Erasure:
         with_id = [topic for topic in self._topics if topic.name in self._topics_with_id]
         published_ms = {topic.name: now_ms for topic in with_id if not topic.lookup_field}
         published_ms |= dict.fromkeys(self._topics_of_open_windows(), now_ms + self._longest_open_ms())
-        aggregates = []
-        for pipeline in self._affected_pipelines():
-            for column in columns_naming(self._catalog, pipeline, self._subject.field):
-                until = f"`fluvial replay {pipeline.name}`; archives keep the old rows"
-                aggregates.append(Remaining(f"column {column} of {pipeline.name}", until))
-                if pipeline.result_topic in self._existing_topics:
-                    published_ms[pipeline.result_topic] = now_ms + pipeline.idle_timeout_ms
+        open_ms = max((pipeline.idle_timeout_ms for pipeline, _ in self._aggregates.columns), default=0)
+        for name in self._aggregates.list_topics():
+            if name in self._existing_topics:
+                published_ms[name] = now_ms + open_ms
         checkpoints = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
         return [
             *remaining_in_topics(self._settings.kafka, published_ms),
             *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
             # They keep the names of keys after all records have expired, so nothing shows that they do not have the id.
             *([Remaining(checkpoints, UNTIL_REPROCESSING)] if self._catalog.pipelines else []),
-            *(one for one in self._views.remaining(now_ms) if one.place not in published_ms),
-            *aggregates,
+            *(one for one in dict.fromkeys(self._views.remaining(now_ms)) if one.place not in published_ms),
+            *self._aggregates.remaining(),
             *find_missing_archives(self._archives),
             *(
                 Remaining(topic.source.topic, "the system that owns this topic deletes it")
@@ -223,7 +245,10 @@ class Erasure:
     def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:
         with Registry(self._settings.registry) as registry:
             pipelines = self._catalog.select_results()
-            yield {topic.name: RecordMatcher(topic, self._subject, pipelines, registry) for topic in self._topics}
+            yield {
+                topic.name: RecordMatcher(topic, self._subject, pipelines, registry, self._event_offsets)
+                for topic in self._topics
+            }
 
     # --- Kafka
 
@@ -250,8 +275,14 @@ class Erasure:
         if len(records):
             self._topics_with_id.add(records.topic)
             topic = matcher.topic
-            if not (topic.lookup_field or topic.wraps or topic.is_alerts or topic.view_fields):
+            if not (topic.lookup_field or topic.wraps or topic.has_reports or topic.is_alerts or topic.view_fields):
                 self._add_windows(matcher, records)
+            if self._has_views and records.topic in self._catalog.event_topics:
+                place = (records.topic, records.partition)
+                self._event_offsets[place] = np.append(
+                    self._event_offsets.get(place, records.offset[:0]), records.offset
+                )
+        records = select_records(records, np.flatnonzero(~self._outdated_before.contains(records)))
         records = without_erased(records, self._erased_before)
         if len(records) and not matcher.topic.view_fields:  # `finish` lists those, when they are outdated
             self._offsets[records.topic, records.partition].append(records.offset)

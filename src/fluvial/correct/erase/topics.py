@@ -1,5 +1,7 @@
 """Which topics of the graph can contain an id, and which of their records do."""
 
+import json
+import re
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
@@ -13,32 +15,55 @@ from fluvial.archive.events import column_name
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource, load_schema
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
+from fluvial.correct.erase.view_columns import id_columns_of_view
 from fluvial.declare.joins import RIGHT_PREFIX
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.nodes import Map, Scan
 from fluvial.plan.views.planned import PlannedView
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.query import parse_key
 from fluvial.stream_apps.operators.alerts.corrections.messages import requests_with_fields
-from fluvial.transport.erased import id_texts
+from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
 
 DELETION = "fluvial.social.PostDeletion"
+REPORT_FIELDS = ("payload", "partition", "offset", "stage")
 
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """Whose data is erased: the ``ids`` that stand for it in a ``field``, such as an author's name and pseudonyms."""
+    """Whose data is erased: the ``ids`` that stand for it in a ``field``, such as an author's name and pseudonyms.
+
+    ``computed_alerts`` has the view and key of its alerts whose key is computed from an id.
+    """
 
     field: str
     ids: frozenset[str]
+    computed_alerts: frozenset[tuple[str, str]] = frozenset()
+
+    def is_named_in(self, text: str) -> bool:
+        """Return whether a computed text has one of the ids as a whole word, in any case."""
+        ids = "|".join(map(re.escape, self.ids))
+        return re.search(rf"(?<![^\W_])({ids})(?![^\W_])", text, re.IGNORECASE) is not None
+
+    def owns_report(self, payload: bytes) -> bool:
+        """Return whether the values of a row that a view has left out name an id. Numbers count only in the id's field."""
+        try:
+            values = json.loads(payload)
+        except ValueError:
+            return False
+        is_number = all(text.removeprefix("-").isdecimal() for text in self.ids)
+        return isinstance(values, dict) and any(
+            self.is_named_in(str(value)) for label, value in values.items() if not is_number or self.field in label
+        )
 
     def owns_alert(self, pipelines: Iterable[PlannedPipeline | PlannedView], pipeline_name: str, key: str) -> bool:
         """Return whether an alert with this pipeline or view and key text is about the subject."""
         source = next((pipeline for pipeline in pipelines if pipeline.name == pipeline_name), None)
         if source is None:
             return False
+        if (pipeline_name, key) in self.computed_alerts:
+            return True
         id_names = id_columns_of_view(source, self.field) if isinstance(source, PlannedView) else [self.field]
         return any(
             name in id_names and part in self.ids for name, part in zip(source.key, parse_key(key), strict=False)
@@ -57,6 +82,7 @@ class SearchedTopic:
         wraps: the topic whose records are the payloads of these late events or dead letters.
         lookup_field: if these are the versions of a lookup, the field that has the id there.
         view_fields: if these are the rows of a view, the fields that have the id there.
+        has_reports: whether these dead letters include reports of rows that views have left out.
     """
 
     name: str
@@ -66,6 +92,7 @@ class SearchedTopic:
     wraps: "SearchedTopic | None" = None
     lookup_field: str = ""
     view_fields: tuple[str, ...] = ()
+    has_reports: bool = False
 
 
 def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
@@ -78,12 +105,24 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
     topics: dict[str, SearchedTopic] = {}
     views = {view.result_topic: view for view in catalog.views}
     shuffle_topics = {view.shuffle_topic for view in catalog.views}
+    report_topics = {
+        topic + DEAD_LETTER_SUFFIX
+        for view in catalog.views
+        if any(column.name == field for table in view.tables.values() for column in table.columns)
+        for topic in view.topics.values()
+    }
     for topic in catalog.topics:
         if topic.role in ("late", "dead-letter"):
             suffix = LATE_SUFFIX if topic.role == "late" else DEAD_LETTER_SUFFIX
-            if wrapped := topics.get(topic.name.removesuffix(suffix)) or _copy_of(topic.name, topics):
-                schema = {**topic.schema, "fields": [f for f in topic.schema["fields"] if f["name"] == "payload"]}
-                topics[topic.name] = SearchedTopic(topic.name, schema, wrapped.is_keyed_by_id, wraps=wrapped)
+            wrapped = topics.get(topic.name.removesuffix(suffix)) or _copy_of(topic.name, topics)
+            has_reports = topic.name in report_topics
+            if wrapped or has_reports:
+                names = REPORT_FIELDS if has_reports else ("payload",)
+                schema = {**topic.schema, "fields": [f for f in topic.schema["fields"] if f["name"] in names]}
+                is_keyed_by_id = wrapped is not None and wrapped.is_keyed_by_id
+                topics[topic.name] = SearchedTopic(
+                    topic.name, schema, is_keyed_by_id, wraps=wrapped, has_reports=has_reports
+                )
         elif topic.role == "alerts":
             topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, is_alerts=True)
         elif topic.role == "lookup":
@@ -102,18 +141,6 @@ def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
     return list(topics.values())
 
 
-def id_columns_of_view(view: PlannedView, field: str) -> list[str]:
-    """Return the columns of a view that have the name of a field, or pass its values on under another name."""
-    copies: set[str] = set()
-    for node in view.nodes:
-        if isinstance(node, Scan):
-            copies |= {column for column, name in node.fields.items() if name == field}
-        elif isinstance(node, Map):
-            copies |= {column for column, expression in node.computed.items() if expression in copies}
-    outputs = zip(view.columns, view.outputs, strict=True)
-    return [column.name for column, output in outputs if column.name == field or output in copies]
-
-
 def _copy_of(name: str, topics: Mapping[str, SearchedTopic]) -> SearchedTopic | None:
     """Return the topic whose external source has these dead letters. They have the record keys of its events."""
     return topics.get(name.removesuffix(SOURCE_SUFFIX + DEAD_LETTER_SUFFIX))
@@ -130,7 +157,10 @@ def upstream_topics(catalog: Catalog, pipeline: PlannedPipeline) -> Iterator[str
 
 
 class RecordMatcher:
-    """Finds the records of a subject in one topic, in Kafka or in an archive."""
+    """Finds the records of a subject in one topic, in Kafka or in an archive.
+
+    ``event_offsets`` has the subject's records that were found so far. Reports about these may lack the id.
+    """
 
     def __init__(
         self,
@@ -138,7 +168,9 @@ class RecordMatcher:
         subject: Subject,
         pipelines: Collection[PlannedPipeline | PlannedView],
         schemas: SchemaSource,
+        event_offsets: ErasedOffsets = NOTHING_ERASED,
     ) -> None:
+        self._event_offsets = event_offsets
         self.topic = topic
         self._subject = subject
         self._ids = [text.encode() for text in subject.ids]
@@ -165,6 +197,8 @@ class RecordMatcher:
             matches = self._in_alerts(_texts(events.spans("pipeline")), _texts(events.spans("key")))
         else:
             matches = np.any([has_id(events.columns[name], self._ids) for name in self._columns], axis=0)
+        if self.topic.has_reports:
+            matches = matches | self._in_reports(events)
         matches = matches & events.ok | self._in_alert_requests(records)
         return matches | has_id(records.key, self._ids) if self.topic.is_keyed_by_id else matches
 
@@ -179,6 +213,8 @@ class RecordMatcher:
             return np.zeros(0, np.bool_)
         if "record_key" not in rows.column_names:
             return self.in_records(from_arrow(rows.cast(RECORD), self.topic.name, 0))
+        if self.topic.is_alerts:
+            return self._in_alerts(*(rows[name].fill_null("").to_pylist() for name in ("pipeline", "key")))
         names = [*map(column_name, self._columns), *(["record_key"] if self.topic.is_keyed_by_id else [])]
         matches = np.zeros(rows.num_rows, np.bool_)
         for name in set(names) & set(rows.column_names):  # older files may lack a field
@@ -193,6 +229,16 @@ class RecordMatcher:
             if column is not None and has_id(column, self._ids).any():
                 offsets.append(offset)
         return np.isin(records.offset, offsets)
+
+    def _in_reports(self, letters: EventColumns) -> Mask:
+        matches = has_id(letters.spans("stage"), [b"aggregate"])
+        payloads = letters.spans("payload").take(np.flatnonzero(matches)).tolist()
+        matches[np.flatnonzero(matches)] = [self._subject.owns_report(payload or b"") for payload in payloads]
+        for (topic, partition), offsets in self._event_offsets.items():
+            if topic + DEAD_LETTER_SUFFIX == self.topic.name:
+                is_in_partition = letters.longs("partition").values == partition
+                matches |= is_in_partition & np.isin(letters.longs("offset").values, offsets)
+        return matches
 
     def _in_alerts(self, pipeline_names: list[str], keys: list[str]) -> Mask:
         alerts = zip(pipeline_names, keys, strict=True)

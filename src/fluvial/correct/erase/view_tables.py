@@ -4,7 +4,7 @@ Workers delete those of declared views, because only they know all rows that are
 could also hide a row that they consider written. Tables that no view writes any more are cleaned here.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -15,9 +15,8 @@ from fluvial.cassandra.names import protect_name
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.correct.erase.tables import CONCURRENCY, DAY_MS
 from fluvial.correct.erase.topics import Subject, arrow_has_id
-from fluvial.log.versions import generation_of, last_version
 from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.query import parse_key
+from fluvial.query import key_text, parse_key
 from fluvial.query.tables import all_series, catalogues_of
 from fluvial.query.view_versions import VERSION, scan_versions
 from fluvial.sinks.series_catalogue import delete_series
@@ -30,6 +29,7 @@ class SubjectView:
         self._session = session
         self._layout = layout
         self._columns = [name for name in columns if name in dict(layout.columns)]
+        self._subject = subject
         self._ids = subject.ids
 
     def find_rows(self) -> list[dict[str, Any]]:
@@ -44,32 +44,40 @@ class SubjectView:
         return rows
 
     def delete_rows(self) -> None:
-        """Delete them until the end of their generation. A view that is declared again has a higher one."""
+        """Delete their stored versions. A view that is declared again continues with higher ones."""
         primary_key = (*self._layout.partition_key, *self._layout.clustering)
         where = " AND ".join(f"{protect_name(name)} = ?" for name in primary_key)
         statement = self._session.prepare(
             f"DELETE FROM {protect_name(self._layout.name)} USING TIMESTAMP ? WHERE {where}"  # noqa: S608 (quoted)
         )
-        values = [
-            (last_version(generation_of(row[VERSION])), *(row[name] for name in primary_key))
-            for row in self.find_rows()
-        ]
+        values = [(row[VERSION], *(row[name] for name in primary_key)) for row in self.find_rows()]
         execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
 
     def find_series(self) -> dict[str, int]:
         """Return the id's entries in the catalogue of series, each with its last hour in epoch ms."""
+        return self._select_series(self._columns, self._ids.__contains__)
+
+    def find_computed_series(self, columns: Sequence[str]) -> dict[str, int]:
+        """Return the entries that name the id in a computed key column. Those that still have rows are of similar ids."""
+        series = self._select_series(columns, self._subject.is_named_in)
+        for cells in scan_versions(self._session, self._session.keyspace, self._layout) if series else ():
+            for key in zip(*(cells[name].to_pylist() for name in self._layout.key), strict=True):
+                series.pop(key_text(key), None)
+        return series
+
+    def _select_series(self, columns: Sequence[str], has_id: Callable[[str], bool]) -> dict[str, int]:
         keyspace = self._session.keyspace
-        positions = [position for position, name in enumerate(self._layout.key) if name in self._columns]
+        positions = [position for position, name in enumerate(self._layout.key) if name in columns]
         if not positions or self._layout.time is None or not catalogues_of(self._session, keyspace):
             return {}
         return {
             text: ms_from_datetime(last_seen) if last_seen else 0
             for text, _, last_seen in all_series(self._session, keyspace, table=self._layout.name)
-            if any(part in self._ids for position, part in enumerate(parse_key(text)) if position in positions)
+            if any(has_id(part) for position, part in enumerate(parse_key(text)) if position in positions)
         }
 
-    def delete_series(self) -> None:
-        """Delete these entries."""
-        for text, last_ms in self.find_series().items():
+    def delete_series(self, series: Mapping[str, int]) -> None:
+        """Delete such entries."""
+        for text, last_ms in series.items():
             # The catalogue writes first hours with small positive timestamps, which the deletion must cover too.
             delete_series(self._session, self._session.keyspace, self._layout.name, text, max(last_ms, 365 * DAY_MS))

@@ -2,40 +2,48 @@
 
 mark      each partition of their tables gets an `ErasureMark`
 (wait)    workers remove the rows there, and sinks write the consequences
-finish    the records of result topics that these changes have outdated are added to the list of erased records
+finish    all but the current rows are erased from result topics and archives; see `view_history`
 """
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
 
+from fluvial.alerts.stored import TABLE as ALERTS_TABLE
+from fluvial.archive.reader import Place
+from fluvial.avro.registry import Registry
 from fluvial.cassandra import cassandra_errors, connected
 from fluvial.columnar.records import I64
-from fluvial.columnar.view_layout import PARTITION, ROW_ID
-from fluvial.correct.erase.remaining import Found, Remaining, remaining_in_topics
-from fluvial.correct.erase.topics import RecordMatcher, Subject, id_columns_of_view
+from fluvial.correct.erase.archives import has_gap, read_content
+from fluvial.correct.erase.remaining import UNTIL_DELETED, Found, Remaining, remaining_in_topics
+from fluvial.correct.erase.topics import RecordMatcher, Subject
+from fluvial.correct.erase.view_columns import id_columns_of_view, list_computed_keys
+from fluvial.correct.erase.view_history import erase_history, open_history
 from fluvial.correct.erase.view_tables import SubjectView
+from fluvial.correct.rebuild.stored_rows import StoredRows
+from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
-from fluvial.log.sources import TopicSource
-from fluvial.log.versions import version_of
+from fluvial.log.sources import TopicSource, log_extent
 from fluvial.plan.graph import Catalog
 from fluvial.plan.views.planned import PlannedView
+from fluvial.query import parse_key
 from fluvial.query.tables import stored_layouts
-from fluvial.query.view_versions import VERSION
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.views.marks import ErasureMark, read_erasure_marks
 from fluvial.transport.deployment import read_deployment
-from fluvial.transport.erased import MarkedViews, read_erased, select_records, store_erased, without_erased
+from fluvial.transport.erased import MarkedViews
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.publisher import Publisher
 from fluvial.verify.stores.marks import has_marks_table, read_marks
 
-UNTIL_CHECKPOINTS = "the second checkpoint of each partition from now on, and Kafka's next compaction"
+# Kafka never compacts the newest file of a partition, and only a write begins another.
+UNTIL_CHECKPOINTS = "Kafka compacts them, after the first write to their partition that is a day or more from now"
+UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial apply --drop-removed`"
 # The first offset and the end of each partition, by topic.
 Bounds = Mapping[str, Mapping[int, tuple[int, int]]]
 
@@ -47,13 +55,16 @@ class ViewErasure:
         awaited: the views that must have published the erasure before `finish`.
     """
 
-    def __init__(self, settings: Settings, catalog: Catalog, subject: Subject) -> None:
+    def __init__(self, settings: Settings, catalog: Catalog, subject: Subject, archives: Sequence[Place]) -> None:
+        self._archives = archives
         self._settings = settings
         self._catalog = catalog
         self._subject = subject
         self._bounds: Bounds = {}
         # The views that store the field, each with the topics from which it may have the id.
         self._marked: dict[PlannedView, list[str]] = defaultdict(list)
+        # The deployed views whose rows may have, or may have had, something of the id.
+        self._affected: list[PlannedView] = []
         self._unreached: list[Remaining] = []
         self.awaited: list[PlannedView] = []
 
@@ -61,22 +72,35 @@ class ViewErasure:
         """Yield what views have of the id. ``bounds`` are the records that were searched for it."""
         field = self._subject.field
         self._bounds = bounds
+        affected = {view for view in self._catalog.views if view.result_topic in topics_with_id}
         for view in self._catalog.views:
             for name, topic in view.table_topics.items():
                 # Views keep the rows of records that Kafka has deleted.
                 has_lost_records = any(first for first, _ in bounds.get(topic, {}).values())
                 if topic not in topics_with_id and not has_lost_records:
                     continue
+                affected.add(view)
                 if field not in view.fields_of(name):
                     place = f"view {view.name}, which has rows of {name} without their {field}"
-                    self._unreached.append(Remaining(place, f"`fluvial apply --rebuild {view.name}`"))
+                    self._unreached.append(
+                        Remaining(place, f"`fluvial apply --rebuild {view.name}`, and a repetition of this command")
+                    )
                     continue
                 self._marked[view].append(topic)
                 if has_lost_records:
                     yield Found(f"{name} in the state of {view.name}", "partitions to search", len(bounds[topic]))
         with self._connect() as session:
             tables = self._open_tables(session)
-            self._choose_awaited(tables.keys())
+            self._affected = [view for view in self._catalog.views if view in affected and view.name in tables]
+            self._choose_awaited()
+            for name in sorted(tables.keys() - {view.name for view in self._catalog.views}):
+                self._unreached += [
+                    Remaining(f"state and computed values of {name}, which is not declared", UNTIL_DECLARED),
+                    Remaining(
+                        f"topics and archives of {name}",
+                        "the same repetition and the topics' retention, or you delete them",
+                    ),
+                ]
             for name, table in tables.items():
                 yield Found(name, "rows", len(table.find_rows()))
                 yield Found(name, "series", len(table.find_series()))
@@ -85,12 +109,34 @@ class ViewErasure:
         """Return where views may still have the id after `finish`."""
         kafka = self._settings.kafka
         # Expressions can put the id into any column, and into the reports of their failures.
-        topics = [topic for view in self._marked for topic in (view.result_topic, view.shuffle_topic)]
-        topics += [topic + DEAD_LETTER_SUFFIX for view in self._marked for topic in view.topics.values()]
+        topics = [topic for view in self._affected for topic in (view.result_topic, view.shuffle_topic)]
+        topics += [topic + DEAD_LETTER_SUFFIX for view in self._affected for topic in view.topics.values()]
+        topics += [kafka.topic(ALERTS_TOPIC) for view in self._affected if view.declared.alert]
         positions = GroupProgress(kafka).positions(self._settings.worker.group, set(topics)) if topics else []
         used_topics = sorted({position.topic for position in positions if position.end})
-        checkpoints = [Remaining("older checkpoints of views", UNTIL_CHECKPOINTS)] if self._marked else []
-        return [*remaining_in_topics(kafka, dict.fromkeys(used_topics, now_ms)), *checkpoints, *self._unreached]
+        return [
+            *remaining_in_topics(kafka, dict.fromkeys(used_topics, now_ms)),
+            *([Remaining("deleted checkpoints of views", UNTIL_CHECKPOINTS)] if self._marked else []),
+            *self._unreached,
+            *(remaining for view in self._affected for remaining in self._list_unsearched(view)),
+        ]
+
+    def _list_unsearched(self, view: PlannedView) -> Iterator[Remaining]:
+        """Yield the places that keep the history of a view, in which a value cannot be traced back to the id."""
+        if view.key and set(view.key).isdisjoint(id_columns_of_view(view, self._subject.field)):
+            until = "you delete them; only keys that come from its records but don't spell the id"
+            if view.declared.alert:
+                yield Remaining(f"former alerts of {view.name}", until)
+            if view.time:
+                yield Remaining(f"former series of {view.name}", until)
+        for place in self._archives:
+            topics = [view.shuffle_topic, *(topic + DEAD_LETTER_SUFFIX for topic in view.topics.values())]
+            # What has replaced a row from before a gap is unknown.
+            if has_gap(place, view.result_topic, log_extent(self._settings.kafka, view.result_topic).bounds):
+                topics.append(view.result_topic)
+            yield from (
+                Remaining(f"{topic} in {place}", UNTIL_DELETED) for topic in topics if read_content(place, topic)
+            )
 
     def mark(self, matchers: Mapping[str, RecordMatcher]) -> list[tuple[PartitionId, I64]]:
         """Publish the marks. Return the id's records that have arrived between `find` and them: views remove these too."""
@@ -114,41 +160,69 @@ class ViewErasure:
             self._subject.field, {name: max(deployment.generation(name), of_sinks.get(name, 0)) for name in names}
         )
 
-    def finish(self, matchers: Mapping[str, RecordMatcher]) -> list[Found]:
-        """Clean result topics, the catalogue of series and tables without a view. Return the rows that still have the id."""
-        kafka = self._settings.kafka
+    def finish(self) -> list[Found]:
+        """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
         views = {view.name: view for view in self._catalog.views}
-        topics = [view.result_topic for view in views.values() if view.result_topic in self._bounds]
-        # Before the tables are read, so that a row which they lack is outdated, and not on its way.
-        written = GroupProgress(kafka).positions(self._settings.sink.group, topics) if topics else []
         left = []
         with self._connect() as session:
             for name, table in self._open_tables(session).items():
-                if name not in views:
+                if name in views:
+                    table.delete_series(
+                        table.find_computed_series(list_computed_keys(views[name], self._subject.field))
+                    )
+                else:
                     table.delete_rows()
                 if rows := table.find_rows():
                     left.append(Found(name, "rows", len(rows)))
                 else:
-                    table.delete_series()
-                if name in views and (topic := views[name].result_topic) in topics:
-                    ranges = {at.partition: (at.begin, at.committed) for at in written if at.topic == topic}
-                    current = {(row[PARTITION], row[ROW_ID], row[VERSION]) for row in rows}
-                    outdated = asyncio.run(self._find_outdated(matchers[topic], ranges, current))
-                    store_erased(kafka, outdated, self._settings.worker.generation)
+                    table.delete_series(table.find_series())
+        with Registry(self._settings.registry) as registry:
+            for view in self.awaited:
+                with open_history(view.result_topic, view.layout, registry) as history:
+                    erase_history(self._settings.kafka, history, self._archives)
         return left
 
-    def _choose_awaited(self, tables: Collection[str]) -> None:
+    def find_computed_alerts(self) -> frozenset[tuple[str, str]]:
+        """Return the view and key of the alerts that name the id in a computed key column.
+
+        The erasure has resolved all of its own, so a key with an active alert is that of a similar id.
+        """
+        positions = {
+            view.name: [view.key.index(name) for name in list_computed_keys(view, self._subject.field)]
+            for view in self.awaited
+            if view.declared.alert
+        }
+        if not any(positions.values()):
+            return frozenset()
+        resolved: set[tuple[str, str]] = set()
+        active: set[tuple[str, str]] = set()
+        with self._connect() as session:
+            parts = StoredRows(session, self._settings.cassandra.keyspace).scan(ALERTS_TABLE)
+            for alert in (alert for part in parts for alert in part.to_pylist()):
+                computed = positions.get(alert["rule"], ())
+                texts = [text for position, text in enumerate(parse_key(alert["key"])) if position in computed]
+                if any(map(self._subject.is_named_in, texts)):
+                    (active if alert["resolved_at"] is None else resolved).add((alert["rule"], alert["key"]))
+        return frozenset(resolved - active)
+
+    def _choose_awaited(self) -> None:
         deployment = read_deployment(self._settings)
         own = self._catalog.select_views(self._settings.worker.pipelines)
-        for view in (view for view in self._marked if view.name in tables):
+        for view in self._affected:
             rebuild = deployment.rebuilds.get(view.name)
             if view not in own:
                 self._unreached.append(
-                    Remaining(f"view {view.name}", "this command has run with the settings of its workers")
+                    Remaining(
+                        f"view {view.name}, with its state and archives",
+                        "this command has run with settings that include it",
+                    )
                 )
             elif rebuild is not None and rebuild.status != "done":
                 self._unreached.append(
-                    Remaining(f"view {view.name}", "`fluvial apply` has finished, and this command is repeated")
+                    Remaining(
+                        f"view {view.name}, with its state and archives",
+                        "`fluvial apply` has finished, and this command is repeated",
+                    )
                 )
             else:
                 self.awaited.append(view)
@@ -187,23 +261,3 @@ class ViewErasure:
                 is_erased = matcher.in_records(records) & (records.offset < ends[batch.partition])
                 arrivals.append(((topic, batch.partition), records.offset[is_erased]))
         return arrivals
-
-    async def _find_outdated(
-        self, matcher: RecordMatcher, ranges: Mapping[int, tuple[int, int]], current: Collection[tuple[int, int, int]]
-    ) -> dict[PartitionId, I64]:
-        """Return the id's records in a result topic, except those of the rows that the table has, as of later events."""
-        topic = matcher.topic.name
-        erased_before = await asyncio.to_thread(read_erased, self._settings.kafka, [topic])
-        offsets: dict[PartitionId, list[int]] = defaultdict(list)
-        async with TopicSource(self._settings.kafka, topic) as source:
-            async for batch in source.read(ranges):
-                records = without_erased(batch.columns(), erased_before)
-                is_written = records.offset < ranges[batch.partition][1]
-                records = select_records(records, np.flatnonzero(matcher.in_records(records) & is_written))
-                rows = matcher.decode(records)
-                versions = version_of(rows.longs("generation").values, rows.longs("source_offset").values)
-                origins = zip(rows.longs("source_partition").values, rows.longs(ROW_ID).values, versions, strict=True)
-                offsets[topic, batch.partition] += [
-                    offset for offset, origin in zip(records.offset, origins, strict=True) if origin not in current
-                ]
-        return {place: np.array(own, np.int64) for place, own in offsets.items()}

@@ -19,7 +19,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.transport.deletions import is_deletion
-from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, without_erased
+from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, read_outdated, without_erased
 from fluvial.transport.messages import columns_of
 from fluvial.transport.ranges import RecordReader
 
@@ -73,6 +73,7 @@ class RowSampler:
         records = without_erased(records, erased_offsets)
         events = self.decoder.decode(records)
         is_present = events.ok & ~erased_rows(events, erased_windows.get(topic, ()))
+        is_present &= ~read_outdated(self.settings.kafka, [topic]).contains(records)
         later = self._read(partition, begin, end + SEARCHED_RECORDS)
         if isinstance(self.pipeline, PlannedView) and len(later) >= SEARCHED_RECORDS:
             return None  # a view can delete a row at any later time
