@@ -61,7 +61,7 @@ ORDERS = SqlTable(
 TABLES = {table.name: table for table in (READINGS, ORDERS)}
 
 
-# With these, some dozen rows take the paths of millions.
+# With these, some dozen rows take the paths of millions. The recordings of releases depend on the values.
 TINY_THRESHOLDS = {
     "dataflow.PASSES_PER_REFRESH": 2,
     "joining.COALESCED_BATCHES": 2,

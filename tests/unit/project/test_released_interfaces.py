@@ -79,6 +79,9 @@ def test_released_python_names_accept_the_same_arguments(released):
             p.name for p in parameters if p.default is p.empty and p.kind not in (p.VAR_KEYWORD, p.VAR_POSITIONAL)
         }
         assert required <= set(arguments), name
+        positional = [p.name for p in parameters if p.kind in (p.POSITIONAL_ONLY, p.POSITIONAL_OR_KEYWORD)]
+        released_order = [argument for argument in arguments if argument in positional]
+        assert positional[: len(released_order)] == released_order, name
 
 
 def test_released_schemas_keep_their_fields_and_migrations_are_unchanged(released):
