@@ -22,7 +22,7 @@ from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.declare.views import SqlTable, View
 from fluvial.declare.windows import Window
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, require_type
+from fluvial.parsing.arguments import CheckedArguments, invalid_argument, require_type
 
 # Identifies rekeyed records only by their origin: (upstream_partition, upstream_offset, upstream_index).
 UPSTREAM_IDENTITY = ("upstream_offset",)
@@ -58,7 +58,11 @@ class Rekey(metaclass=CheckedArguments):
         explode: a list field; each distinct item becomes a record.
         explode_as: the field of that item.
         announce_ms: the steps in which events advance the time that an upstream partition announces.
+        selection: a pipeline whose list, filter and computed fields apply before copying.
         origin: the declaration that ``source`` names.
+        row_key: set by the planner: the key of the pipeline whose rows it copies.
+        join: set by the planner: the join whose events it copies.
+        preview_ms: with a ``selection``, the open windows of a source pipeline are copied too, within this time.
     """
 
     source: str
@@ -69,12 +73,11 @@ class Rekey(metaclass=CheckedArguments):
     explode: str | None = None
     explode_as: str | None = None
     announce_ms: int = 10 * SECOND_MS
-    # The `InitVar` arguments keep the signature of version 0.2. Only `PlannedRekey` stores them.
-    selection: InitVar[object] = None
+    selection: "Pipeline | None" = field(default=None, repr=False)
     origin: "Topic | Pipeline | None" = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
-    row_key: InitVar[object] = None
-    join: InitVar[object] = None
-    preview_ms: InitVar[object] = 0
+    row_key: tuple[str, ...] | None = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
+    join: object = field(default=None, repr=False)
+    preview_ms: int = field(default=0, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
 
     if TYPE_CHECKING:
 
@@ -88,9 +91,14 @@ class Rekey(metaclass=CheckedArguments):
             explode: str | None = None,
             explode_as: str | None = None,
             announce_ms: Duration = ...,
+            selection: "Pipeline | None" = None,
+            origin: "Topic | Pipeline | None" = None,
+            row_key: tuple[str, ...] | None = None,
+            join: object = None,
+            preview_ms: Duration = 0,
         ) -> None: ...
 
-    def __post_init__(self, *derived: object) -> None:
+    def __post_init__(self) -> None:
         """Check the declaration.
 
         Raises:
@@ -98,13 +106,14 @@ class Rekey(metaclass=CheckedArguments):
         """
         require_type(self, ("topic", "event"), str, "give one name")
         require_type(self, ("explode", "explode_as"), str | None, "give the name of one field")
+        require_type(self, ("selection",), Pipeline | None, "give a Pipeline, or remove it")
+        require_type(self, ("row_key",), Sequence | None, _SET_BY_PLANNER)
+        # The class of a planned join cannot be imported here.
+        if self.join and not hasattr(self.join, "left"):
+            raise invalid_argument(self, "join", _SET_BY_PLANNER)
         what = f"rekeyed topic {self.topic}"
-        if derived:
-            selection, _row_key, join, preview_ms = derived
-            if selection or join or preview_ms:
-                raise PipelineError(f"{what}: the planner derives selection, join and preview_ms", hint="remove them")
         _name_source(self, what)
-        convert_durations(self, "announce_ms")
+        convert_durations(self, "announce_ms", "preview_ms")
         for name in ("fields", "key"):
             object.__setattr__(self, name, field_names(getattr(self, name), f"{what}: {name}"))
         if self.announce_ms <= 0:

@@ -14,6 +14,7 @@ from fluvial.declare.functions import EventFunction
 from fluvial.declare.joins import RIGHT_PREFIX
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.topics import REPARTITION_SUFFIX, Topic
+from fluvial.parsing.arguments import invalid_argument
 
 
 @dataclass(frozen=True, slots=True)
@@ -115,14 +116,15 @@ class PlannedRekey(Rekey):
     """
 
     selection: "PlannedPipeline | None" = field(default=None, repr=False)
-    row_key: tuple[str, ...] | None = field(default=None, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
     join: PlannedJoin | None = field(default=None, repr=False)
-    preview_ms: int = field(default=0, repr=False, compare=False, metadata=NO_EFFECT_ON_STATE)
 
     @classmethod
     def from_declaration(cls, declared: Rekey) -> Self:
         """Return the planner's starting point, in which nothing is derived yet."""
-        return cls(**_read_arguments(declared))
+        if not isinstance(declared.join, PlannedJoin | None):
+            raise invalid_argument(declared, "join", "to copy joined events, make the Join the source of a pipeline")
+        selection = declared.selection and PlannedPipeline.from_declaration(declared.selection)
+        return cls(**_read_arguments(declared) | {"selection": selection})
 
     @property
     def event_time(self) -> str:

@@ -6,18 +6,21 @@ from dataclasses import replace
 
 import pytest
 
-from fluvial import AlertRule, Pipeline, Rekey, Silence, Tumbling
+from fluvial import AlertRule, Pipeline, Rekey, Silence, Tumbling, testing
 from fluvial.errors import PipelineError
 from fluvial.plan import passes, planner, plans
 from fluvial.plan.drafts import Placement
+from fluvial.plan.fingerprints import rekey_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.steps import AlertStep, CopyEventsStep, CopyRowsStep, JoinInputStep, JoinStep, Step, WindowStep
-from support.joins import HOUR, ORDERS, PAYMENTS, STORE_HOUR, declare
+from support.joins import HOUR, ORDERS, PAYMENTS, START, STORE_HOUR, UNPAID, declare
 
 STORES = Pipeline(ORDERS, key="store", window=Tumbling(HOUR), table="stores")
 TOTAL = replace(STORES, key=(), table="total")
 COPIES = Rekey(ORDERS, "copies", "trade.Copy", ("store", "event_time"), "store")
+LARGE = replace(STORES, where=lambda events: events["amount"] > 10, table="reader")
+PREVIEWS = Rekey(STORES, "copies", "trade.Copy", ("store", "window_start"), "store", preview_ms=5_000)
 
 
 def test_only_planned_types_have_what_the_planner_derives():
@@ -31,8 +34,36 @@ def test_only_planned_types_have_what_the_planner_derives():
 def test_released_arguments_are_accepted():
     assert replace(STORES, topic_prefix="", identity_scope=(), integer_keys=("store",)) == STORES
     assert replace(COPIES, selection=None, row_key=(), join=None, preview_ms=0) == COPIES
-    with pytest.raises(PipelineError, match="the planner derives selection"):
-        replace(COPIES, selection=STORES)
+
+
+def read_copies(rekey):
+    return declare(Pipeline("copies", key="store", window=Tumbling(HOUR), table="reader", upstream=rekey))
+
+
+def test_rekey_with_selection_or_join_has_the_fingerprint_of_version_0_2():
+    join = Catalog([declare(UNPAID)]).pipelines[0].rekey.join
+    rekeys = [replace(COPIES, selection=LARGE), replace(COPIES, join=join)]
+    digests = [rekey_fingerprint(Catalog([read_copies(rekey)]).pipelines[0].rekey).digest for rekey in rekeys]
+    assert digests == ["431d279a0c46326f", "3b4ea414373efac6"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rekey", "count"),
+    [
+        (replace(COPIES, selection=LARGE), 2),
+        (replace(COPIES, preview_ms=5_000), 4),
+        (PREVIEWS, 1),
+        (replace(PREVIEWS, selection=Pipeline(STORES, key="store", window=Tumbling(HOUR), table="reader")), 1),
+    ],
+)
+def test_rekey_with_selection_or_previews_runs(rekey, count):
+    orders = [
+        {"number": n, "order_id": None, "store": "a", "event_time": START, "amount": 6.0 * n, "items": []}
+        for n in range(4)
+    ]
+    [row] = testing.run(read_copies(rekey), orders, until=START + 9 * HOUR).tables["reader"]
+    assert row["count"] == count
 
 
 def test_each_topic_gets_its_steps_in_order():

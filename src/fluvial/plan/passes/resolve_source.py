@@ -79,9 +79,11 @@ def _plan_rekey(graph: GraphDraft, declared: Rekey) -> PlannedRekey:
     rekey = replace(PlannedRekey.from_declaration(declared), source=source, topic=graph.kafka.topic(declared.topic))
     if source in graph.planned:
         check_readable(graph.planned[source], f"the Rekey to {declared.topic}")
-        rekey = replace(rekey, origin=None, row_key=graph.planned[source].key)
+        # Without a selection, the copies lack the fields that tell a preview from a final row.
+        preview_ms = rekey.preview_ms if rekey.selection else 0
+        rekey = replace(rekey, origin=None, row_key=graph.planned[source].key, preview_ms=preview_ms)
     else:
-        rekey = replace(rekey, origin=graph.event_topics[source])
+        rekey = replace(rekey, origin=graph.event_topics[source], row_key=None, preview_ms=0)
     graph.add_rekeyed_topic(rekey)
     return rekey
 
