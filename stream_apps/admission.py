@@ -1,29 +1,42 @@
 """Backpressure of a worker: limits the batches that are being processed or published."""
 
 import asyncio
+from collections.abc import Callable
+from contextlib import suppress
 
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.fetch import FetchedBatch
 
 UNFINISHED_BATCHES = 64
 UNFINISHED_BYTES = 8 << 20
+FLOW_CHECK_SECONDS = 0.5
 
 
 class Admission:
     """Counts unfinished batches, in ``metrics.unfinished``, and their bytes."""
 
-    def __init__(self, metrics: WorkerMetrics) -> None:
+    def __init__(self, metrics: WorkerMetrics, is_flowing: Callable[[], bool]) -> None:
+        self._is_flowing = is_flowing
         self._metrics = metrics
         self.unfinished_bytes = 0
         self._turn = asyncio.Lock()
         self._batch_finished = asyncio.Event()
 
+    @property
+    def _is_full(self) -> bool:
+        return self._metrics.unfinished >= UNFINISHED_BATCHES or self.unfinished_bytes >= UNFINISHED_BYTES
+
     async def admit(self, batch: FetchedBatch) -> None:
-        """Wait until the limits allow another batch; topics take turns."""
+        """Wait until the limits allow another batch; topics take turns.
+
+        The wait also ends when the flow stops, because a hand-over cannot begin before. That admits one more batch per topic.
+        """
         async with self._turn:
-            while self._metrics.unfinished >= UNFINISHED_BATCHES or self.unfinished_bytes >= UNFINISHED_BYTES:
+            while self._is_full and self._is_flowing():
                 self._batch_finished.clear()
-                await self._batch_finished.wait()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(FLOW_CHECK_SECONDS):
+                        await self._batch_finished.wait()
             self.unfinished_bytes += batch.size_bytes
             self._metrics.unfinished += 1
 

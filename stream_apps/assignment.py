@@ -49,12 +49,15 @@ class Assignment:
     def __post_init__(self) -> None:
         self.checkpoints.store.segments.keep = self._keep_segment
 
-    async def update(self, tps: frozenset[TP]) -> None:
-        """Drop the partitions that are no longer assigned, and restore the new ones."""
+    def keep_only(self, tps: frozenset[TP]) -> None:
+        """Drop the partitions that are no longer assigned."""
         for tp, state in list(self.states.items()):
             if tp not in tps or state.topic_id != self._topic_id(tp):
                 del self.states[tp]
                 self.metrics.revoked(tp)
+
+    async def update(self, tps: frozenset[TP]) -> None:
+        """Restore the partitions that are new."""
         new = [tp for tp in tps if tp not in self.states and tp.topic in self.factory.plans]
         groups = self.checkpoints.store.load_in_groups([self.checkpoints.id_of(tp) for tp in new])
         lacks_checkpoints = False

@@ -27,6 +27,8 @@ class PartitionState:
     flushed_at: float = 0.0
     # The state is ahead of the published output: it must not be checkpointed.
     broken: bool = False
+    # Until it is assigned again, batches that have not begun are dropped: its next owner reads them again.
+    is_revoked: bool = False
     has_new_repairs: bool = False
     # The newest batches, if their processing has not started. They are processed together.
     waiting: list[FetchedBatch] = field(default_factory=list)

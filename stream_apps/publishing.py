@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 from fluvial.diagnostics.traces import TraceSpan
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords
 from fluvial.transport.app import BatchApp
-from fluvial.transport.publisher import Delivery, Publisher, publish_traced
+from fluvial.transport.publisher import DRAIN_SECONDS, Delivery, Publisher, publish_traced
 
 
 async def publish_output(
@@ -24,11 +24,10 @@ async def publish_output(
 
 @asynccontextmanager
 async def publisher_of(app: BatchApp, publisher: Publisher) -> AsyncIterator[Publisher]:
-    """Run a publisher until the app ends. After a failure, unacknowledged records are dropped: the next start repeats them."""
+    """Run a publisher until the app ends. Records that stay unacknowledged are dropped: the next start repeats them."""
     async with publisher:
         yield publisher
-        if app.failure is not None:
-            await publisher.flush_or_abandon(0)
+        await publisher.flush_or_abandon(DRAIN_SECONDS if app.failure is None else 0)
 
 
 async def wait_for_deliveries(deliveries: Sequence[Delivery]) -> None:

@@ -1,6 +1,6 @@
 """Process the records of one partition of a source topic: validate them, and pass them through the operators."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from typing import Any, Protocol, TypeVar, cast
 
@@ -18,7 +18,14 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
-from fluvial.stream_apps.operators.protocol import Flow, Follower, Operator, OperatorContext, StageOutput
+from fluvial.stream_apps.operators.protocol import (
+    Flow,
+    Follower,
+    Operator,
+    OperatorContext,
+    StageOutput,
+    ignore_progress,
+)
 from fluvial.stream_apps.operators.registry import build_operator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, repetition_name
@@ -109,6 +116,7 @@ class PartitionStage:
         self.newest_record_ms: int | None = None
         self._partitioning = partitioning
         self.placement = Placement()
+        self.report_progress: Callable[[], None] = ignore_progress
         self.branches = [self._new_branch(step) for step in plan.steps]
         #: The invalidations of the operators that have any, by the owner of their step.
         self.repairs: dict[str, Repairs] = {
@@ -348,7 +356,7 @@ class PartitionStage:
             if branch.next_offset >= records.next_offset:
                 continue
             batch = self.rebuilds.skip_old_events(branch.head.name, _from_offset(whole.batch, branch.next_offset))
-            flow = Flow(records, batch, whole.log_end, whole.output)
+            flow = Flow(records, batch, whole.log_end, whole.output, report_progress=self.report_progress)
             for part in branch.head.split(flow):
                 for operator in branch.operators:
                     operator.process(part)

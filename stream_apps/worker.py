@@ -6,8 +6,9 @@
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -19,7 +20,6 @@ from fluvial.columnar.records import Longs, RecordColumns
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.engine.flush import Flush, FlushReason
-from fluvial.errors import FluvialError
 from fluvial.plan.steps import Step
 from fluvial.plan.views.planned import ViewStep
 from fluvial.settings import KafkaSettings
@@ -28,10 +28,11 @@ from fluvial.stream_apps.assignment import Assignment
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
 from fluvial.stream_apps.gap_hint import gap_hint
+from fluvial.stream_apps.hand_over import HandOver, PartitionDroppedError
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.operators.alerts.corrections.service import AlertCorrector
 from fluvial.stream_apps.operators.join.pacing import PACING_SECONDS, JoinPacer
-from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.protocol import StageOutput, ignore_progress
 from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
@@ -41,7 +42,7 @@ from fluvial.stream_apps.repair.service import RepairHost, RepairLog, RepairServ
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.catch_up import CatchUpReader
-from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter, small_groups, worth_a_checkpoint
+from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.closing_ticks import SILENCE_SEARCHES, TickPublisher
 from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
 from fluvial.stream_apps.tasks.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
@@ -78,8 +79,8 @@ FETCH_BYTES = 2 << 20
 # A change of a view waits for two fetches in each of its topics: that of the record, and that of the mark.
 LONGEST_VIEW_WAIT_MS = 200
 REGISTRY_RETRY_SECONDS = 5.0
-# Part of the time for a rebalance that checkpoints may take.
-HAND_OVER_SHARE = 0.8
+# A batch is long after this part of `worker.stall_seconds`. Short ones must not hide that another partition is stalled.
+LONG_BATCH_SHARE = 0.1
 # How often dirty rows are flushed; in a backlog, later records replace most of them within moments.
 FLUSH_SECONDS = 1.0
 BACKLOG_FLUSH_SECONDS = 60.0
@@ -215,7 +216,8 @@ class Worker:
         )
         for topic in plans:
             self.app.agent(self.app.batch_topic(topic), name=f"fluvial.{topic}")(self._agent)
-        self._admission = Admission(self.metrics)
+        self._admission = Admission(self.metrics, lambda: self._is_flowing)
+        self._hand_over = HandOver(self.app, self._checkpoints, self._catch_up.stop, settings.stall_seconds)
         self.assignment = Assignment(
             self._states, self.app, kafka, factory, self._checkpoints, self.metrics, services.check_stores
         )
@@ -257,7 +259,7 @@ class Worker:
                 if state.waiting is batches:
                     state.waiting = []
                 batch = join_batches(batches)
-                if state.broken or self.app.failure is not None:
+                if state.broken or state.is_revoked or self.app.failure is not None:
                     self._admission.release(batch)
                     return
                 output = await self._process_batch(state.stage, batch, process)
@@ -295,7 +297,7 @@ class Worker:
         self._admission.release(batch)
         if not isinstance(error, Exception):
             raise error
-        if not isinstance(error, RegistryUnavailableError):  # otherwise the next owner of the partition retries
+        if not isinstance(error, RegistryUnavailableError | PartitionDroppedError):  # or the next owner retries
             await self.app.fail_stop(error)
 
     async def _catch_up_batch(self, batch: FetchedBatch) -> None:
@@ -326,12 +328,15 @@ class Worker:
         since = time.perf_counter()
         records = without_erased(batch.columns(), self._erased)
         span = self._start_span(batch, records) if self._traces.on else None
+        stage.report_progress = partial(self._note_progress, stage, self._clients.clock())
         try:
             out = process(records, batch.log_end)
             output = self._encode(stage, out)
         except BaseException as e:
             _BatchOutput([], span).done(e)
             raise
+        finally:
+            stage.report_progress = ignore_progress  # a reference cycle would keep a dropped state in memory
         if len(records):
             self.metrics.batch(stage, out, time.perf_counter() - since)
             if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
@@ -339,6 +344,15 @@ class Worker:
             if batch.next_offset >= stage.live_offset:
                 self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
         return _BatchOutput(output, span, _has_final_rows(out))
+
+    def _note_progress(self, stage: PartitionStage, began_at: float) -> None:
+        """Keep a long batch from counting as a stall, or end it if it is of no use any more. Called in its thread."""
+        state = self._states.get(TP(stage.plan.topic, stage.partition))
+        if state is None or state.stage is not stage or self.app.failure is not None:
+            raise PartitionDroppedError
+        if self._clients.clock() - began_at > LONG_BATCH_SHARE * self._settings.stall_seconds:
+            self._hand_over.progress += 1
+            self.app.advancing_topics.update(self._partitions)  # the batches of all topics may wait for this thread
 
     def _encode(self, stage: PartitionStage, output: StageOutput) -> list[EncodedColumns | EncodedRecords]:
         return encode_output(output, stage.plan, self._writers, self._partitions)
@@ -378,9 +392,13 @@ class Worker:
             self.app.timer(settings.checkpoint_seconds, name="fluvial.split-keys")(self.split_watch.check_if_due)
 
     @property
+    def _is_flowing(self) -> bool:
+        return bool(self.app.flow_control.is_active())
+
+    @property
     def _is_following(self) -> bool:
         """Whether the worker reads live records, and is neither rebalancing nor stopping."""
-        return self.is_live and bool(self.app.flow_control.is_active())
+        return self.is_live and self._is_flowing
 
     async def _visit_partitions(self, visit: Callable[[PartitionState], Awaitable[None]]) -> None:
         for state in list(self._states.values()):
@@ -513,6 +531,11 @@ class Worker:
     async def _positions(self, tps: frozenset[TP]) -> Mapping[TP, StartPosition]:
         await self._ensure_publisher()
         await self._ensure_checkpoint_publisher()
+        if not self.assigned.is_set():
+            await self.app.add_async_context(self._closing_pool())
+            await self.app.add_async_context(self._hand_over)  # after the publishers, so that it ends before them
+        self.assignment.keep_only(tps)
+        await self._hand_over.resume(list(self._states.values()))
         await self.assignment.update(tps)
         await self._catch_up.start(self.stages)
         if self._repairs is not None and not self._is_repairing:
@@ -536,22 +559,7 @@ class Worker:
         return gap_hint(gaps, {tp: ms for tp, ms in newest.items() if ms is not None})
 
     async def _on_revoked(self, tps: frozenset[TP]) -> None:
-        # Waiting for the last batches counts too: the whole hand-over has a time limit.
-        deadline = asyncio.get_running_loop().time() + HAND_OVER_SHARE * self.app.drain_seconds
-        await self._catch_up.stop()
-        revoked = [self._states[tp] for tp in tps if tp in self._states]
-        for state in revoked:
-            await wait_for_tasks(state)
-        try:
-            async with asyncio.timeout_at(deadline):
-                # Concurrently: the whole consumer group waits, and each checkpoint takes three round trips to Kafka.
-                for group in small_groups(worth_a_checkpoint(revoked)):
-                    results = await asyncio.gather(*map(self._checkpoints.write, group), return_exceptions=True)
-                    for error in filter(None, results):
-                        raise error
-        except (FluvialError, TimeoutError) as e:
-            # A large state may take longer than a rebalance allows. The next owner then continues from an older checkpoint.
-            log.warning("revoked partitions have no new checkpoint: %s", str(e) or "no time left")
+        await self._hand_over.revoke([self._states[tp] for tp in tps if tp in self._states])
 
     def _note_repair(self, stage: PartitionStage, corrections: Sequence[Correction]) -> None:
         self.metrics.repair(stage, corrections)
@@ -578,6 +586,14 @@ class Worker:
             publisher = self._clients.publisher(self._kafka)
             self._checkpoint_publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._checkpoint_publisher
+
+    @asynccontextmanager
+    async def _closing_pool(self) -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            # Python would wait for a stuck thread for ever. For the threads of its event loop, a service has a time limit.
+            asyncio.get_running_loop().run_in_executor(None, self._pool.shutdown)
 
     async def _in_thread(self, call: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)

@@ -18,7 +18,7 @@ workers may briefly run the same partition.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Self
 
@@ -113,6 +113,10 @@ class StageOutput:
     failures: list[DeadLetter] = field(default_factory=list)
 
 
+def ignore_progress() -> None:
+    """Do nothing: outside a worker, nobody watches a stage."""
+
+
 @dataclass(slots=True)
 class Flow:
     """A batch on its way through the operators of one branch.
@@ -124,6 +128,8 @@ class Flow:
         output: what the operators publish.
         aggregated: what the pipeline's windows have made of the batch, for the operators after them.
         rejections: the events that are invalid for the pipeline.
+        report_progress: call it between the parts of a long batch, or the worker counts as stalled. It raises an exception if
+            the worker has dropped the partition meanwhile.
     """
 
     records: RecordColumns
@@ -132,6 +138,7 @@ class Flow:
     output: StageOutput
     aggregated: Aggregated | None = None
     rejections: list[Rejection] = field(default_factory=list)
+    report_progress: Callable[[], None] = ignore_progress
 
     @property
     def is_backlog(self) -> bool:

@@ -17,13 +17,14 @@ from fluvial.transport.app import BatchTopic, Positions, Revoked
 from fluvial.transport.fetch import FetchedBatch, FinishedPrefix
 from fluvial.transport.gaps import Gap, GapPolicy, start_offsets
 from fluvial.transport.messages import columns_of
+from fluvial.transport.timeouts import running_timeout
 
 COMMIT_SECONDS = 2.8
 DRAIN_SECONDS = 30.0
 
 
 class DrainError(Exception):
-    """Revoking partitions exceeded the time limit, as happens when a process is paused meanwhile."""
+    """Revoking partitions exceeded the time limit."""
 
 
 @dataclass(eq=False, slots=True)
@@ -277,7 +278,7 @@ class SimulatedApp:
     async def _drain(self) -> None:
         """Wait until the agents have finished their batches, then let the service hand over the partitions."""
         try:
-            async with asyncio.timeout(DRAIN_SECONDS):
+            async with running_timeout(DRAIN_SECONDS):
                 while any(p.prefix is self.prefixes.get(p.tp) for p in self.in_progress):
                     self._wake.clear()
                     await self._wake.wait()

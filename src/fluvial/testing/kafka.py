@@ -171,6 +171,9 @@ class SimulatedPublisher:
     async def __aexit__(self, *_: object) -> None:
         return None
 
+    async def flush_or_abandon(self, within_seconds: float) -> None:
+        return None
+
     async def publish(
         self,
         topic: str,

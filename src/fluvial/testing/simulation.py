@@ -30,7 +30,7 @@ from fluvial.stream_apps.operators.alerts.corrections.service import pending_cor
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.testing.alert_history import MemoryHistory
-from fluvial.testing.app import DrainError, FetchConditions, SimulatedApp
+from fluvial.testing.app import FetchConditions, SimulatedApp
 from fluvial.testing.cassandra import (
     Key,
     ReplicaConditions,
@@ -459,7 +459,7 @@ class Simulation:
             if ended is not None:
                 self.trace.note(f"{process.name} ends with {ended!r}")
                 expected = isinstance(ended, PublishError | FencedError | ProcessKilled)
-                if not expected and not (isinstance(ended, DrainError) and process.was_paused):
+                if not expected:
                     self.unexpected_exits.append(f"{process.name} at {self.loop.time():.1f} s: {ended!r}")
             if service.should_run:
                 await asyncio.sleep(service.restart_seconds)

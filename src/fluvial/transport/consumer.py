@@ -35,6 +35,7 @@ from fluvial.transport.gaps import (
 )
 from fluvial.transport.lag import PartitionStatus
 from fluvial.transport.thread import ConsumerThread, RebalanceListener
+from fluvial.transport.timeouts import running_timeout
 
 # The time limit of the last commit in a drain. If positions come from checkpoints, only lag tools need the commit.
 COMMIT_SECONDS = 10.0
@@ -339,7 +340,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
             return
         limit = self.app.drain_seconds
         try:
-            async with asyncio.timeout(limit):
+            async with running_timeout(limit):
                 while self._busy():
                     await self._wait_for_ack(timeout=1)
         except TimeoutError:
@@ -374,7 +375,7 @@ class Consumer(stock.Consumer):  # type: ignore[misc]
         if tell is None or not tps:
             return
         try:
-            async with asyncio.timeout(limit):
+            async with running_timeout(limit):
                 await tell(tps)
         except TimeoutError:
             await self.app.fail_stop(

@@ -142,6 +142,7 @@ class ViewOperator(Operator):
                 self._refresh(flow, int(record_rows[last]), is_backlog=last != marked_at)
                 self._update_alerts(flow, int(record_rows[last]))
             begin = end
+            flow.report_progress()
         if len(marks):
             self._awaits_mark = False
         if self._alerts is not None and (is_event := batch.kind == EVENT).any():

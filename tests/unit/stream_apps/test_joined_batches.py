@@ -26,7 +26,7 @@ async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_
         app=SimpleNamespace(failure=None),
         metrics=metrics,
         _states={TP("t", 0): state},
-        _admission=Admission(metrics),
+        _admission=Admission(metrics, lambda: True),
         _guard=None,
         _process_batch=AsyncMock(return_value=_BatchOutput([])),
         _wake_corrections=Mock(),

@@ -1,101 +1,117 @@
-"""A worker hands over its partitions in time, even if their checkpoints take too long or fail."""
+"""A worker hands over its partitions in time, even if their batches or checkpoints take too long or fail."""
 
 import asyncio
+import time
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
-from faust.types import TP
 
 from fluvial.errors import PublishError
-from fluvial.stream_apps.tasks.catch_up import CatchUpReader
+from fluvial.stream_apps.admission import UNFINISHED_BATCHES, Admission
+from fluvial.stream_apps.hand_over import HandOver
+from fluvial.stream_apps.partition_state import PartitionState, start_task
 from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, CheckpointWriter
-from fluvial.stream_apps.worker import Worker
+from fluvial.transport.timeouts import running_timeout
 
 
-def partition(megabytes: int, new_records: int) -> Any:
-    stage = SimpleNamespace(state_bytes=lambda: megabytes << 20, next_offset=10**9 + new_records)
-    return SimpleNamespace(working=set(), unfinished=set(), stage=stage, checkpointed=10**9)
+def partition(megabytes: int = 1, new_records: int = 1) -> PartitionState:
+    stage = Mock(state_bytes=lambda: megabytes << 20, next_offset=10**9 + new_records, partition=0)
+    stage.plan.topic = "readings"
+    return PartitionState(stage, "", checkpointed=10**9)
 
 
-async def never_ends(held: Any) -> None:
+def new_hand_over(send: Any, drain_seconds: float = 60, stall_seconds: float = 120) -> Any:
+    return HandOver(AsyncMock(drain_seconds=drain_seconds), AsyncMock(send=send), AsyncMock(), stall_seconds)
+
+
+async def never_ends(*_: Any) -> None:
     await asyncio.Event().wait()
 
 
-async def fails(held: Any) -> None:
-    raise PublishError("not acknowledged")
+async def test_failed_checkpoint_is_only_logged(caplog: pytest.LogCaptureFixture) -> None:
+    async with new_hand_over(AsyncMock(side_effect=PublishError("not acknowledged"))) as hand_over:
+        await hand_over.revoke([partition()])
+    assert "not acknowledged" in caplog.text
 
 
-@pytest.mark.parametrize("checkpoint", [never_ends, fails])
-async def test_partitions_are_handed_over_without_a_checkpoint(
-    checkpoint: Any, caplog: pytest.LogCaptureFixture
-) -> None:
-    published = asyncio.Event()
-    tp = TP("readings", 0)
-    held = partition(megabytes=1, new_records=1)
-    held.unfinished.add(asyncio.create_task(published.wait()))
-    held.unfinished.copy().pop().add_done_callback(held.unfinished.discard)
-    worker: Any = SimpleNamespace(
-        _states={tp: held},
-        _checkpoints=SimpleNamespace(write=checkpoint),
-        _catch_up=CatchUpReader(None, None, None),
-        app=SimpleNamespace(drain_seconds=0.1),
-    )
-    revoking = asyncio.create_task(Worker._on_revoked(worker, frozenset({tp})))
-    await asyncio.sleep(0)
-    assert not revoking.done()  # the output must be in Kafka first
-    published.set()
-    await revoking
-    assert ("no time left" if checkpoint is never_ends else "not acknowledged") in caplog.text
+async def test_slow_checkpoint_keeps_its_locks_after_the_time_limit(caplog: pytest.LogCaptureFixture) -> None:
+    async def send(state: PartitionState) -> None:
+        async with state.checkpointing:
+            await never_ends()
+
+    state = partition()
+    async with new_hand_over(send, drain_seconds=0.5) as hand_over:
+        await hand_over.revoke([state])
+        assert state.checkpointing.locked()
+    assert "readings[0] waiting in a checkpoint" in caplog.text
 
 
-async def test_waiting_for_the_last_batches_leaves_less_time_for_checkpoints(caplog: pytest.LogCaptureFixture) -> None:
-    tp, state, drain_seconds = TP("readings", 0), partition(megabytes=1, new_records=1), 0.1
-    last_batch = asyncio.create_task(asyncio.sleep(drain_seconds))
-    state.unfinished.add(last_batch)
-    last_batch.add_done_callback(state.unfinished.discard)
-    worker: Any = SimpleNamespace(
-        _states={tp: state},
-        _checkpoints=SimpleNamespace(write=lambda state: asyncio.sleep(drain_seconds / 2)),
-        _catch_up=CatchUpReader(None, None, None),
-        app=SimpleNamespace(drain_seconds=drain_seconds),
-    )
-    await Worker._on_revoked(worker, frozenset({tp}))
-    assert "no time left" in caplog.text
+@pytest.mark.parametrize("tasks", ["working", "unfinished"])
+async def test_slow_batch_costs_only_its_own_checkpoint(tasks: str, caplog: pytest.LogCaptureFixture) -> None:
+    slow = partition()
+    idle = partition()
+    batch = start_task(never_ends(), getattr(slow, tasks))
+    send = AsyncMock(return_value=None)
+    async with new_hand_over(send, drain_seconds=0.5) as hand_over:
+        await hand_over.revoke([slow, idle])
+        send.assert_awaited_once_with(idle)
+        assert "readings[0] waiting in never_ends > Event.wait" in caplog.text
+
+        resuming = asyncio.create_task(hand_over.resume([slow]))
+        await asyncio.sleep(0)
+        assert slow.is_revoked
+        batch.cancel()
+        await resuming
+        assert not slow.is_revoked
+
+
+async def test_stuck_batch_stops_the_worker_after_the_hand_over() -> None:
+    state = partition()
+    start_task(never_ends(), state.working)
+    failures = asyncio.Queue()
+    async with new_hand_over(AsyncMock(), drain_seconds=0.01, stall_seconds=0.1) as hand_over:
+        hand_over._app.fail_stop = failures.put
+        await hand_over.revoke([state])
+        assert "in a hand-over: readings[0] waiting in never_ends" in str(await failures.get())
+
+
+async def test_batch_that_waits_for_its_admission_does_not_delay_a_hand_over() -> None:
+    admission = Admission(Mock(unfinished=UNFINISHED_BATCHES), is_flowing=Mock(side_effect=[True, False]))
+    await asyncio.wait_for(admission.admit(Mock(size_bytes=1)), 60)
+
+
+async def test_suspension_does_not_use_up_a_time_limit() -> None:
+    async with running_timeout(0.1):
+        asyncio.get_running_loop().call_soon(time.sleep, 0.2)
+        for _ in range(3):
+            await asyncio.sleep(0.001)
+    with pytest.raises(TimeoutError):
+        async with running_timeout(0.01):
+            await never_ends()
 
 
 @pytest.mark.parametrize(("megabytes", "new_records", "expected"), [(10, 1, 1), (1000, 1000, 0), (1000, 10**7, 1)])
 async def test_large_state_is_only_written_if_that_saves_time(megabytes: int, new_records: int, expected: int) -> None:
-    states = {TP("readings", 0): partition(megabytes, new_records)}
-    worker: Any = SimpleNamespace(
-        _catch_up=CatchUpReader(None, None, None),
-        _states=states,
-        _checkpoints=SimpleNamespace(write=AsyncMock(return_value=None)),
-        app=SimpleNamespace(drain_seconds=60),
-    )
-    await Worker._on_revoked(worker, frozenset(states))
-    assert worker._checkpoints.write.await_count == expected
+    send = AsyncMock(return_value=None)
+    async with new_hand_over(send) as hand_over:
+        await hand_over.revoke([partition(megabytes, new_records)])
+    assert send.await_count == expected
 
 
 @pytest.mark.parametrize(("megabytes", "most_at_once"), [(1, 6), (10, 3), (40, 1)])
 async def test_checkpoints_of_small_states_are_written_concurrently(megabytes: int, most_at_once: int) -> None:
-    states = {TP("readings", number): partition(megabytes, new_records=1) for number in range(6)}
     writing, counts = set(), []
 
-    async def write(state: Any) -> None:
-        writing.add(id(state))
+    async def send(state: PartitionState) -> None:
+        writing.add(state)
         counts.append(len(writing))
         await asyncio.sleep(0)
-        writing.remove(id(state))
+        writing.remove(state)
 
-    worker: Any = SimpleNamespace(
-        _catch_up=CatchUpReader(None, None, None),
-        _states=states,
-        _checkpoints=SimpleNamespace(write=write),
-        app=SimpleNamespace(drain_seconds=60),
-    )
-    await Worker._on_revoked(worker, frozenset(states))
+    async with new_hand_over(send) as hand_over:
+        await hand_over.revoke([partition(megabytes) for _ in range(6)])
     assert (len(counts), max(counts)) == (6, most_at_once)
 
 
