@@ -86,10 +86,13 @@ def read_ring(session: Any, keyspace: str) -> Ring:
     if not owner_by_token.items() <= known_owners.items():
         session.cluster.refresh_nodes(force_token_rebuild=True)
         raise NotLoadedError("a node has moved")
-    replicas = tuple(
-        frozenset(node_by_id[str(host.host_id)] for host in token_map.get_replicas(keyspace, token))
-        for token in token_map.ring
-    )
+    hosts_by_range = [token_map.get_replicas(keyspace, token) for token in token_map.ring]
+    # With at least two more replicas than racks, the driver can name one node twice in place of another. Cassandra never does.
+    if any(len(set(range_hosts)) < len(range_hosts) for range_hosts in hosts_by_range):
+        raise NotLoadedError(
+            f"the driver misplaces replicas of keyspace {keyspace}, which has more replicas than racks"
+        )
+    replicas = tuple(frozenset(node_by_id[str(host.host_id)] for host in range_hosts) for range_hosts in hosts_by_range)
     if not all(replicas):
         raise NotLoadedError(f"the replicas of keyspace {keyspace} are not known")
     return Ring(tuple(token.value for token in token_map.ring), replicas)
