@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -117,13 +117,14 @@ class Sink:
         topics: Sequence[SinkTopic],
         *,
         from_available: AcceptedGaps | None = None,
+        on_skipped: Callable[[Gap], Awaitable[None]] | None = None,
         traces: Tracer = NO_TRACING,
         wall_ms: Callable[[], int] = lambda: int(time.time() * 1000),
         clients: Clients = DEFAULT_CLIENTS,
     ) -> None:
         """Check the tables and prepare their statements. `close` closes the session. Blocking.
 
-        ``from_available`` has the gaps in the log that are accepted.
+        ``from_available`` has the gaps in the log that are accepted; ``on_skipped`` is awaited for each.
 
         Raises:
             SinkError: a table is missing, differs from its declaration, has other columns than its rows, or keeps them for too
@@ -179,7 +180,9 @@ class Sink:
             kafka,
             topics=[BatchTopic(name) for name in self._topics],
             on_revoked=self._on_revoked,
-            gaps=GapPolicy(from_available or AcceptedGaps(), hint=gap_hint, rereads=True, restore=REPLAY_HINT),
+            gaps=GapPolicy(
+                from_available or AcceptedGaps(), on_skipped, hint=gap_hint, rereads=True, restore=REPLAY_HINT
+            ),
             instance_id=settings.instance_id,
             web_port=settings.web_port,
             fetch_bytes=FETCH_BYTES,
@@ -500,6 +503,7 @@ def gap_hint(gaps: Sequence[Gap]) -> str:
     when = f" (published before {readable_utc(max(until))})" if until else ""
     return (
         f"1. continue with the remaining rows, once: fluvial sink {accept}. "
-        f"2. Then recompute the lost rows{when} from the events: fluvial replay PIPELINE --from … --to …. "
+        f"2. Then recompute the lost rows{when} from the events: fluvial replay PIPELINE --from … --to …, "
+        "or fluvial apply --rebuild VIEW. "
         "3. Keep rows longer than a sink may be down: increase the topic's retention.ms"
     )

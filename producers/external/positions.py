@@ -22,13 +22,17 @@ VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """The next offset to copy in each partition of ``source``. The ids tell topics from later ones of the same name."""
+    """The next offset to copy in each partition of ``source``. The ids tell topics from later ones of the same name.
+
+    ``skipped`` counts the offsets of accepted gaps, which the copy lacks.
+    """
 
     source: str
     source_id: str
     topic_id: str
     offsets: Mapping[int, int]
     history: CopyHistory = field(default_factory=CopyHistory)
+    skipped: int = 0
 
     def as_record(self) -> ProducerRecord:
         """Return the record that stores it."""
@@ -64,7 +68,9 @@ def _parse(value: bytes, topic: str) -> Position:
             raise ValueError(f"it has version {stored['version']}")
         offsets = {int(partition): int(offset) for partition, offset in stored["offsets"].items()}
         history = CopyHistory.parse(stored["history"]) if "history" in stored else CopyHistory(is_assumed=True)
-        return Position(stored["source"], stored["source_id"], stored["topic_id"], offsets, history)
+        return Position(
+            stored["source"], stored["source_id"], stored["topic_id"], offsets, history, stored.get("skipped", 0)
+        )
     except (ValueError, KeyError, TypeError, AttributeError) as e:
         raise CheckpointError(
             f"cannot read the last record of {topic}: {e}", hint="use the version of fluvial that has written it"

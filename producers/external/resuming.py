@@ -31,12 +31,13 @@ def resume(
         position = replace(current, offsets=dict(ends)) if start == "latest" else current
     elif (stored.source, stored.source_id) != (current.source, current.source_id):
         _require_new_source_accepted(stored, current, ends, accepted)
-        position = current
+        position = replace(current, skipped=stored.skipped)
     elif stored.topic_id != current.topic_id:
         log.warning("the copy of %s was recreated: copying all of its records again", current.source)
         position = current
     else:
         offsets = {}
+        skipped = stored.skipped
         for partition, first in current.offsets.items():
             gap = Gap(current.source, partition, stored.offsets.get(partition, 0), first, ends[partition])
             offsets[partition] = min(max(gap.wanted, gap.first), gap.end)
@@ -45,7 +46,8 @@ def resume(
                     hint = f"to continue without these records, start once with --from-available {gap.choice}, or all"
                     raise SourceLostError(str(gap), hint=hint)
                 log.warning("%s; continuing at %d, as accepted", gap, offsets[partition])
-        position = replace(current, offsets=offsets)
+                skipped += gap.lost
+        position = replace(current, offsets=offsets, skipped=skipped)
     for partition in ends:
         accepted.settle(current.source, partition)
     return position

@@ -172,7 +172,7 @@ def test_complete_rows_are_only_replaced_from_an_archive_or_on_request(shop):
     shop.run("apply", "--incomplete", "--yes", FLUVIAL_WORKER__GENERATION="1")
     assert shop.rows("items") == [("tea", 16)]
     assert shop.rows("days", "who", "sales") == [("b", 1)]
-    assert "without the first" in shop.run("audit", "--recompute", FLUVIAL_WORKER__GENERATION="1")
+    assert "INCOMPLETE" in shop.run("audit", "--recompute", code=2, FLUVIAL_WORKER__GENERATION="1")
 
 
 @pytest.mark.extended

@@ -95,7 +95,7 @@ def audit(
     The ledger in the workers' newest checkpoints is compared with the log and with the topics of late events and dead
     letters, and the copy of each external topic with its source. With --recompute, an independent implementation
     recomputes the rows from the log and compares them with Cassandra, including write timestamps. For a view, DuckDB
-    runs its SELECT. Exit codes: 0 correct, 1 problems found, 2 could not be verified.
+    runs its SELECT. Exit codes: 0 correct, 1 problems found, 2 could not be verified, or a view is incomplete.
 
     Example: fluvial audit sensor_minute --recompute --sample 100
     """
@@ -317,7 +317,10 @@ def _verdict(audit: "Audit") -> str:
             compared += f"; {unchecked:,} rows not compared"
         if skipped := [copy.topic for copy in audit.copies if copy.skip_reason]:
             compared += f"; copies not compared: {', '.join(skipped)}"
-        return f"No problems found: {read:,} records in the log, each with one outcome{compared}."
+        if audit.uncompared_views:
+            compared += "; the rows of views were not compared"
+        scope = " in the ledger" if audit.uncompared_views else ""
+        return f"No problems found{scope}: {read:,} records in the log, each with one outcome{compared}."
     ledgers = sum(len(line.problems) for line in audit.lines) + sum(map(len, audit.recomputed.values()))
     rows = sum(t.problems for t in audit.tables)
     counts = [f"{ledgers} in the ledger"]

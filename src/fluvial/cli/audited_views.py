@@ -18,6 +18,8 @@ def format_views(views: Sequence[AuditedView]) -> str:
 
 
 def _verdict(view: AuditedView) -> str:
+    if view.is_incomplete:
+        return "INCOMPLETE"
     if view.doubts:
         return "UNDECIDED"
     if view.problems:
@@ -26,7 +28,7 @@ def _verdict(view: AuditedView) -> str:
 
 
 def _details(view: AuditedView) -> Iterator[str]:
-    yield from (f"undecided, because {doubt}" for doubt in view.doubts)
+    yield from (f"{_verdict(view).lower()}, because {doubt}" for doubt in view.doubts)
     yield from map(_describe, view.differences)
     if more := sum(view.counts.values()) - len(view.differences):
         yield f"… and {more:,} more: increase --limit"

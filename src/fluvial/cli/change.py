@@ -29,7 +29,7 @@ ArchiveOption = Annotated[
 IncompleteOption = Annotated[
     bool,
     typer.Option(
-        "--incomplete", help="Also recompute windows and views that lack deleted events, and replace their rows."
+        "--incomplete", help="Also compute views and windows that lack deleted events, and replace their rows."
     ),
 ]
 RebuildOption = Annotated[
@@ -177,7 +177,9 @@ def _print_result(changes: "ChangePlan", applied: "Applied") -> None:
     for name, rows in applied.deleted_rows.items():
         alerts = applied.withdrawn_alerts.get(name, 0)
         counts = [f"{n:,} {what}" for n, what in ((rows, "old rows deleted"), (alerts, "alerts withdrawn")) if n]
-        typer.echo(f"{name} is up to date{': ' if counts else ''}{', '.join(counts)}.")
+        is_incomplete = any(loss.kind != "former" for loss in changes.deployment.rebuilds[name].losses)
+        outcome = "is computed, but incomplete" if is_incomplete else "is up to date"
+        typer.echo(f"{name} {outcome}{': ' if counts else ''}{', '.join(counts)}.")
     for note in applied.notes:
         typer.echo(f"Note: {note}.")
     if changes.changes or changes.notes:

@@ -128,7 +128,7 @@ def status(
 
     Example: fluvial status
     """
-    from fluvial.cli.status_view import repairs_of, status_as_json, status_as_text
+    from fluvial.cli.status_view import read_incomplete_views, repairs_of, status_as_json, status_as_text
     from fluvial.cluster import LocalCluster
     from fluvial.monitoring.servers import read_status
     from fluvial.settings import cluster_dir
@@ -139,7 +139,8 @@ def status(
     servers = LocalCluster(cluster_dir()).status()
     settings = settings_for({})
     report = read_status(settings)
-    typer.echo((status_as_json if output == "json" else status_as_text)(servers, report, repairs_of(settings, report)))
+    format_status = status_as_json if output == "json" else status_as_text
+    typer.echo(format_status(servers, report, repairs_of(settings, report), read_incomplete_views(settings, report)))
     if not report.ok or not all(s.running for s in servers):
         hint = "`fluvial up` starts servers on this machine; `fluvial config` shows the configured addresses."
         typer.echo(f"\n{hint}", err=True)

@@ -92,6 +92,10 @@ def init(
         _print_text(report, quiet)
         if created:
             typer.echo(created)
+    if catalog.views:
+        from fluvial.correct.rebuild.new_views import check_new_views  # slow to import
+
+        check_new_views(settings, catalog)
     if not report.ok:
         raise typer.Exit(1)
 

@@ -19,6 +19,7 @@ from fluvial.parsing.timestamps import datetime_from_ms
 if TYPE_CHECKING:
     from fluvial.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.settings import Settings
+    from fluvial.verify.audit.incomplete_views import IncompleteView
     from fluvial.verify.audit.repairs import RepairCounts
 
 T = TypeVar("T")
@@ -42,19 +43,47 @@ def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
         return []
 
 
-def status_as_json(servers: Sequence[ServerStatus], status: Status, repairs: "Sequence[RepairCounts]" = ()) -> str:
+def read_incomplete_views(settings: "Settings", status: Status) -> "Sequence[IncompleteView]":
+    """Return the incomplete views. Loading the declarations takes a while, so only if views are deployed."""
+    topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
+    segments = settings.kafka.topic(f"{settings.worker.group}.checkpoints.segments")
+    if not any(topic.name == segments for topic in topics):
+        return []
+    from fluvial.stream_apps.loading import load_catalog
+    from fluvial.verify.audit.incomplete_views import find_incomplete_views
+
+    try:
+        return find_incomplete_views(settings, load_catalog(settings).views)
+    except FluvialError as e:
+        sys.stderr.write(f"Incomplete views are not shown: {e.message}\n")
+        return []
+
+
+def status_as_json(
+    servers: Sequence[ServerStatus],
+    status: Status,
+    repairs: "Sequence[RepairCounts]" = (),
+    incomplete_views: "Sequence[IncompleteView]" = (),
+) -> str:
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
+    parts["incomplete_views"] = [asdict(view) for view in incomplete_views]
     return json.dumps(parts, indent=2, default=str)
 
 
-def status_as_text(servers: Sequence[ServerStatus], status: Status, repairs: "Sequence[RepairCounts]" = ()) -> str:
+def status_as_text(
+    servers: Sequence[ServerStatus],
+    status: Status,
+    repairs: "Sequence[RepairCounts]" = (),
+    incomplete_views: "Sequence[IncompleteView]" = (),
+) -> str:
     """Format everything as aligned columns."""
     parts = [_servers(servers)] if servers else []
     parts.append(_describe("Kafka", status.kafka, _kafka))
     parts.append(_describe("Registry", status.registry, _registry))
     parts.append(_describe("Cassandra", status.cassandra, _cassandra))
     parts += _repairs([(r.pipeline, (r.repaired, r.pending, r.unrepairable)) for r in repairs])
+    parts += [f"Warning: {view.problem}.\n{view.hint}." for view in incomplete_views]
     return "\n\n".join(parts)
 
 
@@ -180,7 +209,8 @@ def problems(view: "PipelineView") -> list[str]:
         f"no {g.role} is running: start fluvial run or fluvial {g.role}" for g in view.groups if g.members == 0
     )
     late = [line for role in ("copier", "worker", "sink") for line in _late([g for g in view.groups if g.role == role])]
-    return [*away, *wrong, *idle, *late]
+    incomplete = [f"view {one.view} is incomplete: run fluvial doctor" for one in view.incomplete_views]
+    return [*away, *wrong, *incomplete, *idle, *late]
 
 
 def _late(groups: "Sequence[GroupView]") -> list[str]:

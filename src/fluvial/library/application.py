@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from fluvial.cassandra import close, connect
 from fluvial.columnar.view_layout import NULL_KEY
+from fluvial.correct.rebuild.new_views import check_new_views
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Declaration, Pipeline
 from fluvial.declare.topics import Topic
@@ -91,6 +92,7 @@ class Fluvial:
 
         Raises:
             ProvisioningError: something exists, but differs from its declaration. It was not altered.
+            ChangeError: a new view needs records that Kafka has deleted, and so ``fluvial apply``.
             FluvialError: a server is unavailable, or a function of the declaration fails.
         """
         report = await asyncio.to_thread(self._provision)
@@ -262,6 +264,7 @@ class Fluvial:
         with self._connecting:
             if self._session is not None:  # it would learn of the new tables only seconds later
                 self._session.cluster.refresh_schema_metadata()
+        check_new_views(settings, self.catalog)
         return report
 
     def _ensure_session(self) -> Any:

@@ -79,6 +79,8 @@ def examine(settings: Settings, catalog: Catalog, cluster: Path | None = None) -
             found += _check_server(area, check)
     if not missing:
         found += _check_server("stores", lambda: list(check_stores(settings, catalog)))
+    if catalog.views and "kafka" not in {m.server for m in missing}:
+        found += _check_server("views", lambda: list(check_views(settings, catalog)))
     return found
 
 
@@ -180,6 +182,14 @@ def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     for stops_services, why in ((True, "new rows would be wrong, so services stop"), (False, "rows are missing")):
         for cause in describe_losses([loss for loss in losses if loss.stops_services == stops_services]):
             yield Advice("error", "stores", cause, why, APPLY_HINT)
+
+
+def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
+    """Return the views that are incomplete. Blocking."""
+    from fluvial.verify.audit.incomplete_views import find_incomplete_views  # loads numba
+
+    for view in find_incomplete_views(settings, catalog.views):
+        yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)
 
 
 def check_groups(settings: Settings, admin: KafkaAdmin) -> Iterator[Advice]:

@@ -29,6 +29,7 @@ from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
+from fluvial.verify.audit.incomplete_views import IncompleteView, find_incomplete_views
 from fluvial.verify.audit.ledger import LedgerLine
 
 # Fields in epoch milliseconds that JSON contains in RFC 3339.
@@ -169,6 +170,7 @@ class PipelineView:
     ledger: tuple[LedgerView, ...]
     aside: tuple[SideTopicsView, ...]
     tables: tuple[TableView, ...]
+    incomplete_views: tuple[IncompleteView, ...] = ()
 
     @property
     def adds_up(self) -> bool:
@@ -299,6 +301,7 @@ class KafkaObserver:
 OBSERVE_TIMEOUT_SECONDS = 6.0
 CHECKPOINTS_SECONDS = 4.0
 TABLES_SECONDS = 30.0
+INCOMPLETE_VIEWS_SECONDS = 30.0
 # Topics with these roles belong to one pipeline, others (alerts) to all.
 OF_PIPELINES = frozenset({"events", "rekeyed", "results", "late", "dead-letter"})
 
@@ -358,6 +361,9 @@ class PipelineObserver:
         self._checkpoints_reader: CheckpointFollower | None = None
         self._kept: dict[StateId, Manifest] = {}
         self._checkpoints_read_at = self._tables_at = float("-inf")
+        self._views = catalog.select_views(settings.worker.pipelines)
+        self._incomplete_views: tuple[IncompleteView, ...] = ()
+        self._views_checked_at = float("-inf")
         self._session: Any = None
         self._tables: tuple[TableView, ...] = ()
         self._pool = ThreadPoolExecutor(3, "fluvial-look")
@@ -407,6 +413,9 @@ class PipelineObserver:
                 )
             self._kept = self._checkpoints_reader.poll()
             self._checkpoints_read_at = time.monotonic()
+        if time.monotonic() - self._views_checked_at >= INCOMPLETE_VIEWS_SECONDS:
+            self._incomplete_views = find_incomplete_views(self._settings, self._views, self._kept)
+            self._views_checked_at = time.monotonic()
         return facts
 
     def _query_registry(self) -> ServerView:
@@ -447,7 +456,7 @@ class PipelineObserver:
             empty.at, seconds, servers, self._routes,
             tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
             tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
-            tuple(side_topic_counts(facts, self._side_topics)), self._tables,
+            tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
         )  # fmt: skip
 
     def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:

@@ -132,6 +132,11 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     # An erasure marks the tables of views, and follows workers and sinks until they have published the consequences.
     view_tables = [topic for view in catalog.views for topic in view.table_topics.values()]
     view_erasure = (_topics(view_tables, "Write"), *observed) if catalog.views else ()
+    # To tell new views from existing ones.
+    state_readers = (
+        _topics([checkpoints, deployment], "Read"),
+        _groups([worker, checkpoint_readers, readers["topics"]], "Describe"),
+    )
     tables = [*result_tables, CATALOGUE, *(["alerts"] if alerts else [])]
     tables += ["sensor_readings"] if raw else []
     return (
@@ -140,6 +145,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
             (
                 _topics(provisioned, "Create", "Describe", "DescribeConfigs"),
                 _topics(retained_topics, "AlterConfigs"),
+                *(state_readers if catalog.views else ()),
                 _topics(sources, "Describe"),
             ),
             tuple(CqlGrant(p) for p in ("CREATE", "ALTER", "SELECT", "MODIFY")),

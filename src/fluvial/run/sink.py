@@ -32,6 +32,7 @@ from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import read_erased_rows, read_outdated
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.sink_gaps import record_sink_gap
 from fluvial.verify.stores.losses import StoreCheck
 from fluvial.verify.stores.watch import StoreWatch
 
@@ -177,6 +178,7 @@ def build_sink(
     topics = [replace(t, erased_offsets=erased_offsets, erased_windows=erased_windows.get(t.name, ())) for t in topics]
     outdated = read_outdated(settings.kafka, [topic.name for topic in topics])
     topics = [replace(topic, outdated=outdated) for topic in topics]
+    view_generations = {view.result_topic: deployment.generation(view.name) for view in catalog.views}
     session: Any = connect(settings.cassandra, "write")
     try:
         sink = WatchedSink(
@@ -186,6 +188,7 @@ def build_sink(
             session,
             topics,
             from_available=from_available,
+            on_skipped=lambda gap: record_sink_gap(settings, view_generations, gap.topic),
             traces=traces,
         )
         sink.watch(StoreWatch(StoreCheck(settings, catalog, deployment, session, registry)))

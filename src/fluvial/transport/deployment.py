@@ -55,6 +55,22 @@ class RebuildInput:
 
 
 @dataclass(frozen=True, slots=True)
+class AcceptedLoss:
+    """What a rebuilt view lacks.
+
+    Attributes:
+        kind: "deleted": the first records of the topic. "lost": records of which its offsets show nothing, as in a topic that was
+            created again. "split": a key has records in several partitions. "former": only the replaced rows lack it.
+        topic: that of the table; empty for "former".
+        description: continues the words "it lacks".
+    """
+
+    kind: Literal["deleted", "lost", "split", "former"]
+    topic: str
+    description: str
+
+
+@dataclass(frozen=True, slots=True)
 class Rebuild:
     """The newest rebuild of a pipeline or view, or of the copies in a declared rekeyed topic.
 
@@ -76,6 +92,7 @@ class Rebuild:
         is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
         right: of a join, what is read of its right topic; ``topic`` is the left one.
         tables: of a view, what is read of each table; ``topic`` is empty.
+        losses: of a view, why it is incomplete.
     """
 
     digest: str
@@ -95,6 +112,7 @@ class Rebuild:
     is_held: bool = False
     right: RebuildInput | None = None
     tables: tuple[RebuildInput, ...] = ()
+    losses: tuple[AcceptedLoss, ...] = ()
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""
@@ -183,7 +201,9 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
     """Return the value of the record."""
     stored = asdict(deployment) | {"format": FORMAT}
     del stored["worker_generation"]
-    for rebuild in stored["rebuilds"].values():
+    for name, rebuild in stored["rebuilds"].items():
+        if losses := rebuild.pop("losses"):  # earlier versions ignore what is beside the rebuilds
+            stored.setdefault("losses", {})[name] = losses
         if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
             del rebuild["tables"]
     return json.dumps(stored, separators=(",", ":")).encode()
@@ -202,6 +222,8 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
             hint="install the version of fluvial with which `fluvial apply` was run",
         )
     rebuilds = {name: _unpack_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
+    for name, losses in stored.get("losses", {}).items():
+        rebuilds[name] = replace(rebuilds[name], losses=tuple(AcceptedLoss(**loss) for loss in losses))
     return DeploymentRecord(worker_generation, rebuilds, stored["recorded_generation"], stored["revision"])
 
 

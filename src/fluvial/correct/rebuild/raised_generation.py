@@ -9,6 +9,7 @@ from fluvial.cassandra import connected
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.compare import has_state
 from fluvial.correct.rebuild.deployed import Deployed, read_deployed
+from fluvial.correct.rebuild.new_views import require_whole_logs
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
 from fluvial.correct.rebuild.replays import replays_to_repeat
 from fluvial.correct.rebuild.stored_rows import StoredRows
@@ -97,6 +98,7 @@ def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -
     Raises:
         ChangeError: it has some. New rows can have other ids, so they would stand beside the old ones. And the worker would
             delete the old checkpoints, which may be the only copy of records that Kafka has deleted.
+            Or it would lack such records.
     """
     generation = deployed.deployment.worker_generation
     if has_state(view, deployed):
@@ -104,6 +106,7 @@ def _plan_view(view: PlannedView, planner: RebuildPlanner, deployed: Deployed) -
             f"a worker cannot raise the generation of view {view.name} to {generation}: its former rows would stay",
             hint=f"with worker.generation={generation}, {APPLY_HINT}",
         )
+    require_whole_logs(view, deployed)
     return planner.plan_view(view, deployed.deployment.raised_by(view.name))
 
 

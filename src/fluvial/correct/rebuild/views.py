@@ -1,7 +1,7 @@
 """What `fluvial apply` does to views and their tables.
 
 A pipeline keeps the windows whose events are gone. Any row of a view may depend on any record, so a view is replaced as a whole.
-If records are gone, that needs the user's consent.
+If records are gone, that needs the user's consent, also for a new view, and the rebuild records it.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -21,18 +21,21 @@ from fluvial.provision.retention import find_short_retentions
 from fluvial.provision.tables import table_spec
 from fluvial.provision.topics import required_retentions
 from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.deployment import Rebuild
+from fluvial.transport.deployment import AcceptedLoss, Rebuild
+from fluvial.verify.audit.incomplete_views import find_incomplete_views, read_copier_gaps
 
-_ALL_RECORDS = (
-    "an archive of these records (--archive), or another name, which keeps the old table. --incomplete accepts the loss"
+_ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
+_LOST_RECORDS = (
+    "`fluvial apply --incomplete`. If the table has all its records again afterwards, --rebuild makes the view complete"
 )
 _KEYS_TOGETHER = (
     "a new table into which you publish the records again, or a table of events whose key column allows null, "
     "so that workers repartition it. --incomplete accepts the loss"
 )
+_NEEDS = {"deleted": _ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
 _READABLE_RECORDS = (
     "columns with which its existing records can be read: new ones must allow null, and types can only be widened. "
-    "For other changes, declare a table with another name"
+    "For other changes, publish the records again into a new table"
 )
 
 
@@ -98,16 +101,22 @@ class ViewPlanner:
         generation = self._choose_generation(damage)
         rebuild = self._rebuilds.plan_view(self.view, generation - self._sources.settings.worker.generation)
         effects = [*table_effects(self._table), _describe_reading(rebuild)]
-        gaps = list(self._describe_gaps(damage))
-        splits = list(self._describe_splits(damage))
-        losses = splits.copy()
-        needs = [_KEYS_TOGETHER] if splits else []
+        input_losses = [*self._find_gaps(damage), *self._find_splits(damage)]
+        earlier_losses = [loss for loss in self._find_earlier_losses() if loss not in input_losses]
+        losses = []
+        if name in self._options.rebuild and not self._options.incomplete:
+            # Only the user knows whether the records were published again.
+            losses += [f"the warning that it lacks {loss.description}" for loss in earlier_losses]
+        else:
+            input_losses += earlier_losses
+        needs = dict.fromkeys(_NEEDS[loss.kind] for loss in input_losses)
+        losses += [loss.description for loss in input_losses if loss.kind == "split"]
+        gaps = [loss.description for loss in input_losses if loss.kind != "split"]
         if self._is_new:
             effects += [f"lack {gap}" for gap in gaps]
         else:
             losses += [f"what follows from {gap}" for gap in gaps]
             losses += [f"the values of column {column}" for column in self._table.dropped]
-            needs += [_ALL_RECORDS] if gaps else []
         keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
         if keeps_table:
             effects.append("delete the former rows in the end")
@@ -124,7 +133,9 @@ class ViewPlanner:
             losses=tuple(losses),
             needs=() if self._options.incomplete else tuple(needs),
         )
-        return replace(rebuild, is_held=keeps_table and self._options.waits), change
+        if keeps_table and not input_losses:
+            input_losses = self._find_former_losses()
+        return replace(rebuild, is_held=keeps_table and self._options.waits, losses=tuple(input_losses)), change
 
     def _choose_generation(self, damage: Damage) -> int:
         """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""
@@ -139,23 +150,46 @@ class ViewPlanner:
             ]
         return max(self._generation, max(used) + 1)
 
-    def _describe_gaps(self, damage: Damage) -> Iterator[str]:
+    def _find_gaps(self, damage: Damage) -> Iterator[AcceptedLoss]:
         reaches = self._rebuilds.table_reaches(self.view)
-        for topic, reach in reaches.items():
-            if topic in damage.emptied:
-                yield f"the records that {topic} has lost, unless they were published again"
-            elif reach.cut is not None:
-                count = f"up to {sum(reach.first_offsets):,} " if any(reach.first_offsets) else ""
-                until = iso_from_ms(reach.cut.deleted_until)
-                yield f"{count}records of {topic} that Kafka has deleted or is about to, with times until {until}"
         has_records = any(any(self._deployed.log(topic).end_offsets) for topic in reaches)
-        if self._generation_of_rows is not None and not has_records and not reaches.keys() & damage.emptied:
-            yield "the records from which its rows were computed: its tables have none"
+        for topic, reach in reaches.items():
+            if topic in damage.emptied or (self._generation_of_rows is not None and not has_records):
+                yield AcceptedLoss(
+                    "lost", topic, f"the records that {topic} has lost, unless they were published again"
+                )
+            elif reach.cut is not None:
+                until = iso_from_ms(reach.cut.deleted_until)
+                records = f"records of {topic} that Kafka has deleted or is about to, with times until {until}"
+                if any(reach.first_offsets):
+                    yield AcceptedLoss("deleted", topic, f"up to {sum(reach.first_offsets):,} {records}")
+                else:  # the new copy of an external topic begins at offset 0
+                    yield AcceptedLoss("lost", topic, records)
+        yield from read_copier_gaps(self._sources.settings.kafka, [self.view])
 
-    def _describe_splits(self, damage: Damage) -> Iterator[str]:
+    def _find_splits(self, damage: Damage) -> Iterator[AcceptedLoss]:
         for name, topic in self.view.table_topics.items():
             if topic in damage.widened and self.view.needs_keys_together(name):
-                yield f"correct rows of the keys of {name} that move to other partitions: each partition computes its own"
+                rows = (
+                    f"correct rows of the keys of {name} that move to other partitions: each partition computes its own"
+                )
+                yield AcceptedLoss("split", topic, rows)
+
+    def _find_earlier_losses(self) -> Iterator[AcceptedLoss]:
+        """Yield the losses of its tables that only the record of rebuilds still shows."""
+        rebuilds = self._deployed.deployment.rebuilds
+        own = rebuilds.get(self.view.name)
+        for name, topic in self.view.table_topics.items():
+            # A table that is new to this view has the losses that other views have accepted.
+            readers = [own] if own and any(table.topic == topic for table in own.tables) else list(rebuilds.values())
+            kinds = ("lost", "split") if self.view.needs_keys_together(name) else ("lost",)
+            losses = dict.fromkeys(loss for reader in readers for loss in reader.losses)
+            yield from (loss for loss in losses if loss.topic == topic and loss.kind in kinds)
+
+    def _find_former_losses(self) -> list[AcceptedLoss]:
+        """Return what its table lacks now, and so until the end of the rebuild."""
+        incomplete_views = find_incomplete_views(self._sources.settings, [self.view], self._deployed.manifests)
+        return [AcceptedLoss("former", "", lack) for view in incomplete_views for lack in view.lacks]
 
 
 def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[Change]:

@@ -29,6 +29,7 @@ from fluvial.stream_apps.placement import key_fields
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
+from fluvial.verify.audit.incomplete_views import find_incomplete_views
 from fluvial.verify.audit.ledger import (
     AuditedLine,
     LedgerLine,
@@ -316,6 +317,7 @@ class Audit:
     split_topics: tuple[SplitTopic, ...] = ()
     copies: "tuple[AuditedCopy, ...]" = ()
     views: tuple[AuditedView, ...] = ()
+    uncompared_views: tuple[str, ...] = ()
 
     @property
     def undecided_views(self) -> list[str]:
@@ -380,16 +382,26 @@ class Auditor:
             FluvialError: a server does not answer, or there is no checkpoint yet.
         """
         audit = self._audit_with_views(rows) if rows and self._views else self._audit_pipelines(rows)
-        return replace(audit, copies=self._audit_copies())
+        views = tuple(self._audit_views(rows))
+        audited_names = {view.view for view in views}
+        uncompared = tuple(view.name for view in self._views if view.name not in audited_names)
+        return replace(audit, copies=self._audit_copies(), views=views, uncompared_views=uncompared)
 
     def _audit_with_views(self, rows: RowAuditOptions) -> Audit:
-        from fluvial.verify.audit.views import ViewAuditor  # loads DuckDB
-
         audit = self._audit_part([p.name for p in self._pipelines], rows) if self._pipelines else Audit(())
-        audit = audit.with_ledger_of(self._audit_part([view.name for view in self._views], None))
-        # A row can depend on all partitions, so one of several divided audits compares all rows.
-        auditors = (ViewAuditor(self._settings, self._catalog, view, rows, self._report) for view in self._views)
-        return replace(audit, views=tuple(auditor.audit() for auditor in auditors)) if 0 in self._partitions else audit
+        return audit.with_ledger_of(self._audit_part([view.name for view in self._views], None))
+
+    def _audit_views(self, rows: RowAuditOptions | None) -> Iterator[AuditedView]:
+        incomplete_views = {one.view: one for one in find_incomplete_views(self._settings, self._views)}
+        for view in self._views:
+            if incomplete := incomplete_views.get(view.name):
+                doubts = tuple(f"it lacks {lack}" for lack in incomplete.lacks)
+                yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
+            # A row can depend on all partitions, so one of several divided audits compares all rows.
+            elif rows and 0 in self._partitions:
+                from fluvial.verify.audit.views import ViewAuditor  # loads DuckDB
+
+                yield ViewAuditor(self._settings, self._catalog, view, rows, self._report).audit()
 
     def _audit_part(self, names: Sequence[str], rows: RowAuditOptions | None) -> Audit:
         return Auditor(self._settings, self._catalog, names, self._report, self._partitions)._audit_pipelines(rows)

@@ -14,9 +14,11 @@ from fluvial.log.bounds import Log, read_logs
 from fluvial.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.validation import validate_records
-from fluvial.transport.deployment import Rebuild
+from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.erased import read_erased, without_erased
 from fluvial.verify.view_reference import ViewReference
 
@@ -25,7 +27,13 @@ class TableInput:
     """Reads one table. Blocking; methods raise a `FluvialError` if Kafka, the registry or the archive fails."""
 
     def __init__(
-        self, settings: Settings, table: SqlTable, plan: TopicPlan, decoder: Decoder, report: ReportProgress
+        self,
+        settings: Settings,
+        table: SqlTable,
+        plan: TopicPlan,
+        decoder: Decoder,
+        archive: str,
+        report: ReportProgress,
     ) -> None:
         self._settings = settings
         self._table = table
@@ -33,29 +41,36 @@ class TableInput:
         self._decoder = decoder
         self._report = report
         self._log = self._read_log()
+        self._archive = archive
+        self._archived = (
+            archived_ranges(archive, table.topic, self._log) if archive and any(self._log.first_offsets) else {}
+        )
         self._erased = read_erased(settings.kafka, [table.topic])
 
-    def read_history(self, reference: ViewReference, rebuild: Rebuild | None) -> int:
-        """Add what the view has read until this object was created. Return how many offsets of that are gone."""
+    def find_doubt(self, manifests: Mapping[StateId, Manifest]) -> str | None:
+        """Return why some of its records cannot be read, if so. ``manifests`` are checkpoints that are older than this object."""
         topic = self._table.topic
-        starts = next(
-            (dict(enumerate(t.first_offsets)) for t in (rebuild.tables if rebuild else ()) if t.topic == topic), {}
+        ends = dict(enumerate(self._log.end_offsets))
+        for place, manifest in manifests.items():
+            is_recreated = manifest.values.get("topic_id") not in (None, "", self._log.topic_id)
+            if place.topic == topic and (is_recreated or manifest.next_offset > ends.get(place.partition, 0)):
+                return f"{topic} has lost records that the workers have read; {APPLY_HINT}"
+        deleted_count = sum(
+            self._archived[partition][0] if partition in self._archived else first
+            for partition, first in enumerate(self._log.first_offsets)
         )
-        archive = self._settings.worker.archive or (rebuild.archive if rebuild else "")
-        archived = archived_ranges(archive, topic, self._log) if archive and any(self._log.first_offsets) else {}
-        in_archive = {}
-        in_log = {}
-        gone = 0
-        for partition, (first, end) in enumerate(zip(self._log.first_offsets, self._log.end_offsets, strict=True)):
-            start = starts.get(partition, 0)
-            available = archived[partition][0] if partition in archived else first
-            gone += max(available - start, 0)
-            in_archive[partition] = (max(start, available), first)
-            in_log[partition] = (max(start, first), end)
-        if archived:
-            asyncio.run(self._read(ArchiveSource(archive, topic), in_archive, reference))
+        if deleted_count:
+            return f"Kafka has deleted {deleted_count:,} records of {topic}; set worker.archive to an archive that has them"
+        return None
+
+    def read_history(self, reference: ViewReference) -> None:
+        """Add all records until the creation of this object. Call `find_doubt` first."""
+        topic = self._table.topic
+        if self._archived:
+            in_archive = {partition: (0, self._log.first_offsets[partition]) for partition in self._archived}
+            asyncio.run(self._read(ArchiveSource(self._archive, topic), in_archive, reference))
+        in_log = dict(enumerate(zip(self._log.first_offsets, self._log.end_offsets, strict=True)))
         asyncio.run(self._read(TopicSource(self._settings.kafka, topic), in_log, reference))
-        return gone
 
     def read_news(self, reference: ViewReference) -> int:
         """Add the records that have arrived since, and return the number of events among them."""

@@ -99,22 +99,25 @@ class ViewAuditor:
     def _compare(self, comparison: ViewComparison, session: Any, registry: Registry) -> AuditedView:
         view = self._view
         plans = self._catalog.plans(view.name)
+        archive = self._settings.worker.archive or (self._rebuild.archive if self._rebuild else "")
+        manifests = self._checkpoints.poll()
         inputs = {
             topic: TableInput(
                 self._settings,
                 view.tables[name],
                 plans[topic],
                 Decoder(self._catalog.schema_of(topic), registry),
+                archive,
                 self._report,
             )
             for name, topic in view.table_topics.items()
         }
-        doubts = []
-        for topic, table in inputs.items():
-            if gone := table.read_history(comparison.reference, self._rebuild):
-                doubts.append(
-                    f"Kafka has deleted {gone:,} records of {topic}; set worker.archive, or compare later rows with --from"
-                )
+        # Any row may depend on any record, so with a part of the input, neither equal nor different rows mean anything.
+        doubts = [doubt for table in inputs.values() if (doubt := table.find_doubt(manifests))]
+        if doubts:
+            return AuditedView(view.name, doubts=tuple(doubts))
+        for table in inputs.values():
+            table.read_history(comparison.reference)
         comparison.compute_expected()
         doubts += self._wait_for_workers()
         settled_ends = self._read_ends(view.result_topic)
@@ -156,9 +159,6 @@ class ViewAuditor:
             yield "it has no time, so --from and --to do not apply"
         if self._options.replicas:
             yield f"views are read at {self._options.consistency}, not from each replica"
-        for table in self._rebuild.tables if self._rebuild else ():
-            if any(table.first_offsets):
-                yield f"it was computed and compared without the first {sum(table.first_offsets):,} records of {table.topic}"
 
     def _find_other_doubts(self) -> Iterator[str]:
         view = self._view

@@ -96,7 +96,8 @@ function verdict(view) {
   const slow = [...Map.groupBy(view.groups, ({ role }) => role).values()].flatMap(behind);
   const bad = [...away, ...wrong];
   const lost = view.ledger.filter((line) => line.unrepairable).map((line) => `${plural(line.unrepairable, "late event")} of ${line.pipeline} cannot be repaired: run fluvial audit`);
-  const warn = [...idle, ...slow, ...lost];
+  const incomplete = (view.incomplete_views ?? []).map((line) => `view ${line.view} is incomplete: run fluvial doctor`);
+  const warn = [...incomplete, ...idle, ...slow, ...lost];
   if (!bad.length && !warn.length) return h("p", { class: "verdict ok" }, "All servers respond, the ledger adds up, the lag is low.");
   return h("ul", { class: `verdict ${bad.length ? "bad" : "warn"}` }, [...bad, ...warn].map((text) => h("li", {}, text[0].toUpperCase() + text.slice(1))));
 }

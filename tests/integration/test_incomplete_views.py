@@ -1,0 +1,177 @@
+"""Views over incomplete input need consent, and are reported until a complete rebuild."""
+
+import asyncio
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from datetime import UTC, datetime
+
+import pytest
+from confluent_kafka import TopicPartition
+
+from fluvial import Fluvial
+from fluvial.cli.status_view import pipeline_as_text
+from fluvial.correct.rebuild import ChangeError
+from fluvial.log.bounds import read_logs
+from fluvial.monitoring.pipeline import PipelineObserver
+from fluvial.provision.topics import delete_topics
+from fluvial.stream_apps.loading import load_catalog
+from fluvial.transport.admin import admin_client
+from fluvial.verify.audit.incomplete_views import find_incomplete_views
+from support.commands import Commands, environment
+from support.other_systems import source_topic
+from support.view_deployments import ViewDeployment, deployed_views
+from support.waiting import until
+
+pytestmark = pytest.mark.integration
+
+SQL = """
+CREATE TABLE sales (buyer VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL) WITH (key = 'buyer', time = 'event_time');
+CREATE MATERIALIZED VIEW counts AS SELECT buyer, count(*) AS n FROM sales GROUP BY ALL;
+CREATE MATERIALIZED VIEW buyers AS SELECT DISTINCT buyer FROM sales;
+"""
+TOTAL = "CREATE MATERIALIZED VIEW total AS SELECT sum(n)::INTEGER AS n FROM counts;"
+SALES = [{"buyer": buyer, "event_time": datetime(2024, 3, 30, tzinfo=UTC)} for buyer in "abcdef"]
+
+
+@pytest.fixture
+def views(cluster_settings, tmp_path) -> Iterator[ViewDeployment]:
+    with deployed_views(cluster_settings, tmp_path, SQL) as views:
+        views.publish("sales", SALES)
+        views.catch_up()
+        yield views
+
+
+def expire(views: ViewDeployment, topic: str) -> None:
+    ends = read_logs(views.settings, [topic])[topic].end_offsets
+    admin = admin_client(views.settings.kafka)
+    for deletion in admin.delete_records([TopicPartition(topic, *end) for end in enumerate(ends)]).values():
+        deletion.result(30)
+
+
+def declare(views: ViewDeployment, sql: str) -> None:
+    (views.commands.folder / "views.sql").write_text(sql)
+
+
+def list_incomplete(views: ViewDeployment) -> set[str]:
+    return {one.view for one in find_incomplete_views(views.settings, load_catalog(views.settings).views)}
+
+
+def test_a_view_over_deleted_records_is_neither_audited_nor_added(views):
+    run = views.commands.run
+    expire(views, views.settings.kafka.topic("sales"))
+    views.publish("sales", SALES)
+    views.catch_up()
+    # The remaining records give the same buyers, and other counts.
+    output = run("audit", "--recompute", code=2).out
+    assert output.count("UNDECIDED") == 2
+    assert not any(claim in output for claim in ("equal", "should be", "WRONG", "No problems found"))
+    assert "rows of views were not compared" in run("audit").out
+    assert list_incomplete(views) == set()
+    run("init")
+
+    declare(views, SQL + TOTAL)
+    for command in ("apply --yes", "init"):
+        assert "`fluvial apply --incomplete`" in run(*command.split(), code=1).err
+
+
+@pytest.mark.extended
+def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views):
+    run = views.commands.run
+    run("archive", "sales", "--to", "archive")
+    expire(views, views.settings.kafka.topic("sales"))
+    views.publish("sales", SALES)
+    declare(views, SQL + TOTAL)
+
+    async def provision() -> None:
+        async with Fluvial(settings=views.settings) as app:
+            await app.provision()
+
+    with pytest.raises(ChangeError, match="view total would be incomplete"):
+        asyncio.run(provision())
+    raised = Commands(environment(views.settings, FLUVIAL_WORKER__GENERATION="1"), views.commands.folder)
+    assert "--incomplete" in raised.run("run", "--until-caught-up", "--pipelines", "total", code=1).err
+    assert not views.read("total")
+
+    assert "total is computed, but incomplete" in run("apply", "--incomplete").out
+    assert views.read("total").to_pylist() == [{"n": 6}]
+    run("init")
+    for command in ("status", "doctor"):
+        assert "view total is incomplete: it lacks up to" in run(command).out
+    assert [one["view"] for one in json.loads(run("status", "--format", "json").out)["incomplete_views"]] == ["total"]
+    assert "total: incomplete, because" in run("audit", code=2).out
+    with closing(PipelineObserver(views.settings, load_catalog(views.settings))) as observer:
+        until(lambda: "view total is incomplete" in pipeline_as_text(observer.observe()), 60)
+
+    run("apply", "--rebuild", "total", "--archive", "archive", "--no-wait", "--yes")
+    assert list_incomplete(views) == {"total"}
+    assert "total is up to date" in run("apply").out
+    assert views.read("total").to_pylist() == [{"n": 12}]
+    assert "1 rows of views are equal" in run("audit", "total", "--recompute").out
+
+
+@pytest.mark.extended
+def test_a_gap_of_a_worker_is_reported_for_each_view_until_its_rebuild(views):
+    views.publish("sales", SALES)
+    views.commands.run("archive", "sales", "--to", "archive")
+    expire(views, views.settings.kafka.topic("sales"))
+    views.catch_up("--from-available", "all")
+    assert list_incomplete(views) == {"counts", "buyers"}
+    views.commands.run("apply", "--rebuild", "counts", "--archive", "archive")
+    assert views.differences("counts") == {}
+    assert list_incomplete(views) == {"buyers"}
+
+
+@pytest.mark.extended
+def test_a_gap_of_a_sink_is_reported_until_a_rebuild(views):
+    topic = views.settings.kafka.topic("fluvial.counts")
+    written_log = read_logs(views.settings, [topic])
+    views.publish("sales", SALES)
+    with views.commands.started("worker"):
+        until(lambda: read_logs(views.settings, [topic]) != written_log, 120)
+    expire(views, topic)
+    views.catch_up("--from-available", "all")
+    assert list_incomplete(views) == {"counts"}
+    views.commands.run("apply", "--rebuild", "counts")
+    assert views.differences() == {}
+    assert list_incomplete(views) == set()
+
+
+@pytest.mark.extended
+def test_a_lost_log_is_remembered_although_the_new_one_begins_at_zero(views):
+    run = views.commands.run
+    delete_topics(admin_client(views.settings.kafka), [views.settings.kafka.topic("sales")])
+    run("init")
+    assert run("audit", "--recompute", code=1).out.count("UNDECIDED") == 2
+    run("apply", "--incomplete", "--yes")
+    assert list_incomplete(views) == {"counts", "buyers"}
+    for sql in (SQL + TOTAL, SQL.replace("count(*)", "2 * count(*)")):
+        declare(views, sql)
+        assert "--incomplete" in run("apply", "--yes", code=1).err
+
+    views.publish("sales", SALES)
+    assert "the warning that it lacks" in run("apply", "--rebuild", "counts", "--yes").out
+    assert list_incomplete(views) == {"buyers"}
+
+
+@pytest.mark.extended
+def test_a_gap_of_a_copier_is_reported_and_stops_new_views(cluster_settings, tmp_path):
+    with source_topic(cluster_settings.kafka, 1) as source:
+        sql = SQL.replace("WITH (", f"WITH (external = '{source.name}', format = 'json', ")
+        with deployed_views(cluster_settings, tmp_path, sql) as views:
+            views.catch_up()
+            producer = source.producer()
+            producer.produce(source.name, json.dumps(SALES[0], default=datetime.isoformat))
+            assert producer.flush(60) == 0
+            expire(views, source.name)
+            views.catch_up("--from-available", "all")
+            assert list_incomplete(views) == {"counts", "buyers"}
+            declare(views, sql + TOTAL)
+            assert "that a copier has skipped" in views.commands.run("apply", "--yes", code=1).out
+
+            producer.produce(source.name, json.dumps(SALES[0], default=datetime.isoformat))
+            assert producer.flush(60) == 0
+            declare(views, sql)
+            views.commands.run("apply", "--rebuild", "sales", "--incomplete", "--yes")
+            views.commands.run("apply", "--rebuild", "counts", "--yes")
+            assert list_incomplete(views) == {"buyers"}
