@@ -24,6 +24,7 @@ class PartitionState:
     unfinished: set[asyncio.Task[None]] = field(default_factory=set)
     checkpointing: asyncio.Lock = field(default_factory=asyncio.Lock)
     checkpointed: int = -1
+    checkpointed_erasures: int = 0
     flushed_at: float = 0.0
     # The state is ahead of the published output: it must not be checkpointed.
     broken: bool = False

@@ -183,12 +183,14 @@ class Operator(ABC):
         repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
             to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
         dirty_since_ms: of a view, Kafka's timestamp of the oldest processed record that its output does not cover yet.
+        erasures: how often an erasure has changed its state in this process. No earlier checkpoint may stay after that.
     """
 
     name: str
     fingerprint: Fingerprint
     repairs: "Repairs | None" = None
     dirty_since_ms: int | None = None
+    erasures: int = 0
 
     @classmethod
     @abstractmethod

@@ -126,6 +126,7 @@ class CheckpointWriter:
                     return
                 state.has_new_repairs = False
                 covers = state.stage.next_offset
+                erasures = sum(operator.erasures for branch in state.stage.branches for operator in branch.operators)
                 since = time.perf_counter()
                 snapshot, more = await asyncio.to_thread(self._timed, state.stage.state, buffer)
                 snapshot["topic_id"] = state.topic_id
@@ -139,11 +140,15 @@ class CheckpointWriter:
                 return
             place = self.id_of(state.tp)
             try:
+                if erasures != state.checkpointed_erasures:
+                    # The last two checkpoints are kept, and an idle partition would never replace the one with the id.
+                    await self.store.write(await self.publisher(), place, covers, snapshot)
                 written = await self.store.send(await self.publisher(), place, covers, snapshot)
             except FluvialError:
                 self.metrics.checkpoint_failed(place.topic)
                 raise
             state.checkpointed = covers
+            state.checkpointed_erasures = erasures
             self.metrics.checkpoint(state.stage, covers, written.bytes, stalled)
             self._cost += cost + more + written.cpu_seconds
             log.debug(

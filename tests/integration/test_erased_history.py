@@ -1,6 +1,7 @@
 """An erasure also removes what views and aggregates have computed from an id, and leaves the current rows right."""
 
 import json
+import random
 from datetime import UTC, datetime, timedelta
 
 import httpx
@@ -8,7 +9,10 @@ import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import TopicPartition
 
+from fluvial.correct.rebuild.deployed import _read_checkpoints
 from fluvial.log.bounds import read_logs
+from fluvial.stream_apps.checkpoints.segments import segment_topic
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
 from fluvial.transport.admin import admin_client
 from support.browsing import served_api
 from support.commands import Commands, environment
@@ -131,6 +135,31 @@ def test_views_keep_only_their_current_rows(cluster_settings, tmp_path):
         output = run("erase", "--key", "customer=bob", "--archive=later", "--yes").out
         assert "state and computed values of notes" in output
         assert "bob" not in str([read_files(views, "later"), *(read_stream(api, name) for name in NAMES)]).lower()
+
+
+def test_idle_partitions_delete_their_former_checkpoints_and_segments(cluster_settings, tmp_path):
+    sql = TABLES + "CREATE MATERIALIZED VIEW typical AS SELECT mode(note) AS note, mode(customer) AS who FROM orders"
+    with deployed_views(cluster_settings, tmp_path, sql) as views:
+        kafka = views.settings.kafka
+        topic = segment_topic(kafka.topic(checkpoint_topic(views.settings.worker.group)))
+
+        def list_stored() -> tuple[set, set]:
+            pieces = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None), 1: (0, None)})}
+            checkpoints = {
+                (stored.place, checkpoint.manifest.next_offset)
+                for stored in _read_checkpoints(views.settings)
+                for checkpoint in stored.complete()
+            }
+            return {key for key, value in pieces.items() if value}, checkpoints
+
+        order(views, "lovelace", 1, random.Random(0).randbytes(200_000).hex())
+        views.catch_up()
+        former_segments, former_checkpoints = list_stored()
+        assert former_segments
+        views.commands.run("erase", "--key", "customer=lovelace", "--yes")
+        segments, checkpoints = list_stored()
+        assert not segments
+        assert checkpoints.isdisjoint(former_checkpoints)
 
 
 def test_aggregates_of_pipelines_lose_the_id_and_keep_their_totals(cluster_settings, tmp_path):

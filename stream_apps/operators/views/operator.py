@@ -98,6 +98,8 @@ class ViewOperator(Operator):
         self._statement_seconds = 0.0
         # For the ledger: all that follows from the records before this offset is published.
         self._published_before = 0
+        # Alerts that have been pending since this offset or earlier may have an erased id in their keys.
+        self._purged_at = -1
 
     def process(self, flow: Flow) -> None:
         """Collect the changes in a batch, and refresh at its marks.
@@ -154,6 +156,8 @@ class ViewOperator(Operator):
         if self._alerts is None or (mark := AlertMark.read(records, record_row)) is None:
             return
         self._awaits_alert_mark = False
+        if any(since <= self._purged_at for since in self._alerts.pending.values()):
+            self.erasures += 1
         if alerts := self._alerts.apply_mark(mark, int(records.offset[record_row]), int(records.timestamp[record_row])):
             flow.output.alerts.append(alerts)
 
@@ -204,6 +208,9 @@ class ViewOperator(Operator):
         offset = int(flow.records.offset[record_row])
         time_ms = int(flow.records.timestamp[record_row])
         self._unrefreshed_bytes = 0
+        if self.dataflow.purges.pending:
+            self.erasures += 1
+            self._purged_at = offset
         started = self._workspace.cpu_seconds
         refreshed = self.dataflow.refresh(is_backlog=is_backlog)
         self._statement_seconds = self._workspace.cpu_seconds - started
