@@ -1,6 +1,7 @@
 """Views continue from the checkpoints and segments that releases have written; see `support.view_recordings`."""
 
 import pkgutil
+from typing import get_args
 
 import pytest
 
@@ -103,6 +104,7 @@ def test_recordings_have_every_kind_of_node():
     recorded = [node for recording in recordings for node in deploy(recording["sql"]).catalog.views[0].nodes]
     classes = {value for value in vars(nodes).values() if isinstance(value, type) and issubclass(value, nodes.Node)}
     assert set(map(type, recorded)) == classes - {nodes.Node}
+    assert {node.kind for node in recorded if isinstance(node, nodes.Recompute)} == set(get_args(nodes.Kind))
 
 
 @pytest.mark.extended

@@ -23,10 +23,10 @@ def plan_views(graph: GraphDraft) -> None:
         view = resolved.view
         planned = plan_view(view, resolved.tables, resolved.upstream, graph.kafka.topic(f"fluvial.{view.name}"))
         graph.notices += [
-            f"{view.location}: view {view.name} recomputes a {node.kind}; each change reads all rows of that query, "
+            f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
             f"in one partition (see `fluvial explain {view.name}`)"
             for node in planned.nodes
-            if isinstance(node, Recompute) and node.kind.startswith("whole query")
+            if isinstance(node, Recompute) and node.fallback
         ]
         graph.views[view.name] = replace(
             planned,

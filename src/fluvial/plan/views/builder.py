@@ -21,8 +21,8 @@ from fluvial.plan.views.nodes import (
     columns_in,
     is_time,
 )
+from fluvial.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.plan.views.syntax import (
-    NotDivisibleError,
     Tree,
     arguments_of,
     column_of,
@@ -87,7 +87,7 @@ class Builder:
         """Return a new column for each expression, with that expression."""
         described = self.describe(inputs, f"SELECT {', '.join(['1', *expressions])} {clauses}")[1:]
         if len(described) != len(expressions):
-            raise NotDivisibleError("an expression gives several columns")
+            raise NotDivisibleError(Obstacle.SEVERAL_COLUMNS)
         return {self.new_column(kind, text): text for (_, kind), text in zip(described, expressions, strict=True)}
 
     def scan(self, table: SqlTable) -> Scan:

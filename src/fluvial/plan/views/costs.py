@@ -59,7 +59,7 @@ def describe_node(view: PlannedView, node: Node) -> str:
         return f"{describe_node(view, node.mapping)}, then total by {_list_columns(view, node.groups)}"
     if isinstance(node, Recompute):
         scope = node.accesses[0].scope if node.accesses else ()
-        return f"{node.kind} by {_list_columns(view, scope)}" if scope else node.kind
+        return f"{node.description} by {_list_columns(view, scope)}" if scope else node.description
     return "union"
 
 

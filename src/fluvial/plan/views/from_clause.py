@@ -13,9 +13,9 @@ from fluvial.plan.views.filters import plan_filter, split_condition
 from fluvial.plan.views.joins import plan_join, plan_lateral
 from fluvial.plan.views.names import Field, Namespace, Relation, find_fields
 from fluvial.plan.views.nodes import Node
+from fluvial.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.plan.views.row_by_row import as_single_row, describe_lateral, multiply_rows, plan_row_by_row
 from fluvial.plan.views.syntax import (
-    NotDivisibleError,
     Tree,
     arguments_of,
     column_of,
@@ -107,12 +107,12 @@ def plan_from(environment: Environment, table: Tree, where: list[Tree]) -> Relat
         query = _select_all(table | {"source": as_single_row(source.fields)})
         return plan_row_by_row(environment.builder, source.node, query).with_alias(table["alias"])
     if table["type"] != "TABLE_FUNCTION":
-        raise NotDivisibleError(f"{table['type']} in FROM")
+        raise NotDivisibleError(Obstacle.TABLE_TYPE, table["type"])
     alias = table["alias"] or function_of(table["function"])
     if macro_arguments(table["function"]):
         return _plan_macro(environment, table["function"]).with_alias(alias, names)
     if tables_in(table):
-        raise NotDivisibleError("a table function that reads a table")
+        raise NotDivisibleError(Obstacle.TABLE_FUNCTION)
     return environment.plan_query(_select_all(table)).with_alias(alias)
 
 
@@ -185,7 +185,7 @@ def _are_linked(left: Node, right: Node, conditions: Sequence[Tree]) -> bool:
 def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relation:
     builder = environment.builder
     if join["ref_type"] not in ("REGULAR", "CROSS", "NATURAL", "ASOF") or join["alias"]:
-        raise NotDivisibleError("this kind of join")
+        raise NotDivisibleError(Obstacle.JOIN_TYPE)
     kind = ("ASOF " if join["ref_type"] == "ASOF" else "") + join["join_type"].replace("OUTER", "FULL")
     where = [] if kind.endswith(("RIGHT", "FULL")) else where
     left = plan_from(environment, join["left"], where)
@@ -218,7 +218,7 @@ def _plan_join(environment: Environment, join: Tree, where: list[Tree]) -> Relat
     if kind == "INNER":
         node = environment.subqueries.filter_early(Relation(node, tuple(fields)), with_subqueries).node
     if with_subqueries:
-        raise NotDivisibleError("a subquery in the condition of an outer join")
+        raise NotDivisibleError(Obstacle.SUBQUERY_IN_OUTER_JOIN)
     if kind.endswith(("SEMI", "ANTI")):
         return Relation(node, left.fields)
     for first, second in pairs:
@@ -236,7 +236,7 @@ def _pair_common_fields(join: Tree, left: Relation, right: Relation) -> list[tup
         names = [one.name for one in left.fields if not one.is_hidden and find_fields(right.fields, one.name)]
     matches = [(*find_fields(left.fields, name), *find_fields(right.fields, name)) for name in names]
     if any(len(pair) != 2 for pair in matches):
-        raise NotDivisibleError("a column of USING that a side has twice")
+        raise NotDivisibleError(Obstacle.REPEATED_USING_COLUMN)
     return [(pair[0], pair[1]) for pair in matches]
 
 

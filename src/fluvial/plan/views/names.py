@@ -5,8 +5,8 @@ from dataclasses import dataclass, field, replace
 
 from fluvial.plan.views.database import quote_name, quote_text
 from fluvial.plan.views.nodes import Node
+from fluvial.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.plan.views.syntax import (
-    NotDivisibleError,
     Tree,
     column_of,
     fetch_value,
@@ -126,17 +126,17 @@ class Namespace:
         """Repeat an expression for each match of its ``COLUMNS(…)``. DuckDB chooses them, from a row of their names."""
         visible = [one for one in self.fields if not one.is_hidden]
         if item["alias"] or star["replace_list"] or len({one.name.lower() for one in visible}) < len(visible):
-            raise NotDivisibleError("COLUMNS with an alias, with REPLACE or over repeated names")
+            raise NotDivisibleError(Obstacle.COLUMNS_EXPRESSION)
         row = ", ".join(f"{quote_text(one.name)} AS {quote_name(one.name)}" for one in visible)
         names = fetch_value(f"[*COLUMNS(*)] FROM (SELECT {print_expression(star)} FROM (SELECT {row}))")
         return [self.resolve(substitute(item, {signature(star): name})) for name in names]
 
     def _expand_star(self, star: Tree) -> list[Tree]:
         if star.get("qualified_exclude_list"):
-            raise NotDivisibleError("EXCLUDE with the name of a table")
+            raise NotDivisibleError(Obstacle.QUALIFIED_EXCLUDE)
         table = star["relation_name"].lower()
         if table and all(one.table != table for one in self.fields):
-            raise NotDivisibleError("* for the members of a struct")
+            raise NotDivisibleError(Obstacle.STRUCT_STAR)
         excluded = {name.lower() for name in star["exclude_list"]}
         replaced = {entry["key"].lower(): self.resolve(entry["value"]) for entry in star["replace_list"]}
         return [
@@ -159,9 +159,9 @@ class Namespace:
             case "SUBQUERY" if self.plan_subquery is not None:
                 return self.plan_subquery(rewrite_children(part, self._resolve_part), self)
             case "SUBQUERY":
-                raise NotDivisibleError("a subquery in a correlated subquery, or in a table function")
+                raise NotDivisibleError(Obstacle.NESTED_SUBQUERY)
             case "STAR" | "POSITIONAL_REFERENCE":
-                raise NotDivisibleError("* or #1 inside an expression")
+                raise NotDivisibleError(Obstacle.NESTED_STAR)
             case "FUNCTION" if (call := _spell_out(part)) != part:
                 return self.resolve(call)
         return None
@@ -188,7 +188,7 @@ class Namespace:
         if not matches and self.outer is not None:
             return self.outer._look_up(names)
         if len(matches) != 1:
-            raise NotDivisibleError(f"the name {'.'.join(names)}")
+            raise NotDivisibleError(Obstacle.UNRESOLVED_NAME, ".".join(names))
         path = "".join(f".{quote_name(member)}" for member in members)
         return parse_expression(f"({matches[0].column}){path}") if path else reference(matches[0].column)
 
@@ -206,7 +206,7 @@ def _spell_out(call: Tree) -> Tree:
             "arguments": [first, *arguments],
         }
     if function_of(call) == "alias":
-        raise NotDivisibleError("a function that reads the name of its argument")
+        raise NotDivisibleError(Obstacle.ARGUMENT_NAME)
     if function_of(call) not in _NAMING_FUNCTIONS:
         return call
     unnamed = int(function_of(call) in ("struct_insert", "struct_update"))

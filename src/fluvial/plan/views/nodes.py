@@ -1,12 +1,16 @@
 """The nodes of a view's plan. Rows that are added to or removed from the tables flow through them to the view.
 
 Each column has a name such as ``__c7`` that is unique in the view, and keeps it from node to node. The statement of a node reads
-its inputs as ``__input0``, ``__input1`` and so on.
+its inputs as ``__input0``, ``__input1`` and so on. Fields are part of the stored format, unless they have ``repr=False``: see
+`fluvial.plan.views.digests`.
 """
 
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Literal
+
+from fluvial.plan.views.obstacles import Fallback
 
 # Columns that workers add. All are BIGINT, but for the sign.
 ID = "__id"  # identifies a row among those of its node
@@ -21,6 +25,24 @@ IS_STALE = "__is_stale"  # see `Total`
 SHUFFLE = ""
 # A distance beyond all positions.
 UNLIMITED = 1 << 62
+
+# Identifiers, which digests contain. Messages use `Recompute.description`.
+Kind = Literal[
+    "aggregate",
+    "constant",
+    "except",
+    "intersect",
+    "join",
+    "merge",
+    "merge panes",
+    "ranking",
+    "session",
+    "subquery",
+    "top",
+    "total",
+    "whole query",
+    "window",
+]
 
 _COLUMN = re.compile(r"\b__c\d+\b")
 
@@ -155,18 +177,25 @@ class Recompute(Node):
     """Stores its inputs, runs a statement over the parts that have changed, and passes on the difference from before.
 
     Attributes:
-        kind: what it does, for people.
+        kind: what it does.
         select: the expression of each column, and of `SCOPE`, `POSITION` and those of `IDENTITY`.
         clauses: the statement from ``FROM`` on.
         accesses: one for each input.
         has_rows_without_input: whether it must be computed before any row has arrived, like ``SELECT count(*)``.
+        fallback: why it runs a whole query, if it does.
     """
 
-    kind: str
+    kind: Kind
     select: Mapping[str, str]
     clauses: str
     accesses: tuple[Access, ...]
     has_rows_without_input: bool = False
+    fallback: Fallback | None = field(default=None, repr=False)
+
+    @property
+    def description(self) -> str:
+        """What it does, for people."""
+        return f"whole query, because of {self.fallback}" if self.fallback else self.kind
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)

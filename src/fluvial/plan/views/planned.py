@@ -1,14 +1,14 @@
 """A planned view, and the step that runs its nodes. Importing this loads neither DuckDB nor Arrow."""
 
-import hashlib
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, is_dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.steps import Step
+from fluvial.plan.views.digests import digest_plan
 from fluvial.plan.views.nodes import SHUFFLE, Exchange, Fold, Node, Recompute, Scan
 from fluvial.plan.views.results import derive_layout
 from fluvial.plan.views.table_schemas import origin_columns
@@ -143,27 +143,9 @@ class PlannedView:
             if column.name in self.fields_of(table.name)
         ]
         edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
-        plan = repr(
-            _without_defaults((self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored))
-        )
-        if self.declared.alert:
-            plan += repr(_without_defaults(self.declared.alert))
-        numbers: dict[str, int] = {}
-
-        def renumber(match: re.Match[str]) -> str:
-            return f"{numbers.setdefault(match[0], len(numbers))}:{self.types.get(match[0])}"
-
-        return hashlib.sha256(re.sub(r"__c\d+", renumber, plan).encode()).hexdigest()[:16]
-
-
-def _without_defaults(value: object) -> object:
-    """Return dataclasses as plain values, without the fields that have their default, so that adding one changes no digest."""
-    if is_dataclass(value):
-        names = [one.name for one in fields(value) if one.repr and getattr(value, one.name) != one.default]
-        return type(value).__name__, {name: _without_defaults(getattr(value, name)) for name in names}
-    if isinstance(value, Mapping):
-        return {key: _without_defaults(item) for key, item in value.items()}
-    return [_without_defaults(item) for item in value] if isinstance(value, tuple | list) else value
+        plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
+        parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
+        return digest_plan(parts, self.types)
 
 
 @dataclass(frozen=True)

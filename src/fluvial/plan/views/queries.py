@@ -13,11 +13,11 @@ from fluvial.plan.views.filters import split_condition
 from fluvial.plan.views.from_clause import plan_from, tables_in
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SHUFFLE, Access, Node, Recompute, Traits, Union
+from fluvial.plan.views.obstacles import Fallback, NotDivisibleError, Obstacle
 from fluvial.plan.views.row_by_row import as_single_row, is_row_by_row, plan_row_by_row
 from fluvial.plan.views.selects import SelectPlanner
 from fluvial.plan.views.subqueries import SubqueryPlanner
 from fluvial.plan.views.syntax import (
-    NotDivisibleError,
     Tree,
     describe,
     has_collation,
@@ -78,17 +78,17 @@ class QueryPlanner:
         try:
             described = self.describe(query)
         except duckdb.Error:
-            raise NotDivisibleError("a subquery that reads columns of the surrounding query") from None
+            raise NotDivisibleError(Obstacle.OUTER_COLUMNS) from None
         if not self._inputs_of(query):
-            return self._plan_whole(query, described, "constant")
+            return self._plan_whole(query, described, None)
         try:
             relation = self._divide(query, described)
             if [self.builder.types[column] for column in relation.columns] != [kind for _, kind in described]:
-                raise NotDivisibleError("types that depend on the surrounding expression")
-        except NotDivisibleError as obstacle:
-            return self._plan_whole(query, described, f"whole query, because of {obstacle}")
+                raise NotDivisibleError(Obstacle.CONTEXT_TYPES)
+        except NotDivisibleError as error:
+            return self._plan_whole(query, described, error.fallback)
         except duckdb.Error:
-            return self._plan_whole(query, described, "whole query, because its parts are not valid on their own")
+            return self._plan_whole(query, described, Fallback(Obstacle.INVALID_PARTS))
         for one in relation.fields:
             if "__c" in self.builder.labels[one.column]:
                 self.builder.labels[one.column] = one.name
@@ -98,8 +98,10 @@ class QueryPlanner:
         if entry["value"]["query_node"]["type"] != "RECURSIVE_CTE_NODE":
             return self.with_query(entry["key"], _as_query(entry))
         query = parse_query(f"FROM {quote_name(entry['key'])}") | {"cte_map": {"map": [entry]}}
-        kind = "whole query, because of WITH RECURSIVE" if self._inputs_of(query) else "constant"
-        readable = Readable(partial(self.describe, query), partial(self._plan_whole, query, self.describe(query), kind))
+        fallback = Fallback(Obstacle.RECURSION) if self._inputs_of(query) else None
+        readable = Readable(
+            partial(self.describe, query), partial(self._plan_whole, query, self.describe(query), fallback)
+        )
         return replace(self, readables={**self.readables, entry["key"].lower(): readable})
 
     def _inputs_of(self, query: Tree) -> list[str]:
@@ -107,7 +109,7 @@ class QueryPlanner:
 
     def _divide(self, query: Tree, described: Described) -> Relation:
         if has_collation(query):
-            raise NotDivisibleError("COLLATE")
+            raise NotDivisibleError(Obstacle.COLLATION)
         planner = self
         for entry in query["cte_map"]["map"]:
             planner = planner._with_common_table(entry)
@@ -123,7 +125,7 @@ class QueryPlanner:
             query = query | {"from_table": as_single_row(source.fields), "cte_map": {"map": []}, "modifiers": []}
             return plan_row_by_row(self.builder, source.node, query).with_alias("", names)
         if query["type"] != "SET_OPERATION_NODE":
-            raise NotDivisibleError("this kind of query")
+            raise NotDivisibleError(Obstacle.QUERY_TYPE)
         outer = parse_query("SELECT * FROM t") | {"modifiers": query["modifiers"]}
         return SelectPlanner(planner, outer, names).plan(planner._plan_set_operation(query, described))
 
@@ -160,7 +162,8 @@ class QueryPlanner:
         node, columns = self.builder.compute(branch.node, values)
         return Relation(node, tuple(Field("", column) for column in columns))
 
-    def _plan_whole(self, query: Tree, described: Described, kind: str) -> Relation:
+    def _plan_whole(self, query: Tree, described: Described, fallback: Fallback | None) -> Relation:
+        """Return one node for a query. ``fallback`` is None if the query reads no table."""
         inputs = {name: self.plan_table(name) for name in self._inputs_of(query)}
         tables = {
             name: f"SELECT {_listed(f'{one.column} AS {quote_name(one.name)}' for one in relation.fields)} FROM __input{number}"
@@ -169,7 +172,8 @@ class QueryPlanner:
         fields = tuple(Field(name, self.builder.new_column(sql_type, name)) for name, sql_type in described)
         columns = tuple(one.column for one in fields)
         node = Recompute(
-            kind=kind,
+            kind="whole query" if fallback else "constant",
+            fallback=fallback,
             inputs=tuple(exchange(relation.node, ()) for relation in inputs.values()),
             columns=columns,
             traits=Traits(SHUFFLE, ()),

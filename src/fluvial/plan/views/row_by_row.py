@@ -11,8 +11,8 @@ from fluvial.plan.views.builder import Builder
 from fluvial.plan.views.database import quote_name
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import Map, Node
+from fluvial.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.plan.views.syntax import (
-    NotDivisibleError,
     Tree,
     find,
     is_aggregate,
@@ -35,7 +35,7 @@ def is_row_by_row(query: Tree) -> bool:
 def as_single_row(fields: Sequence[Field]) -> Tree:
     """Return a ``FROM`` with one row, in which some fields have their names."""
     if any(one.is_hidden for one in fields):
-        raise NotDivisibleError("this kind of expression after USING")
+        raise NotDivisibleError(Obstacle.EXPRESSION_AFTER_USING)
     tables = [
         f"(SELECT {', '.join(f'{one.column} AS {quote_name(one.name)}' for one in own)}) {table and quote_name(table)}"
         for table, own in groupby(fields, lambda one: one.table)

@@ -8,9 +8,9 @@ from fluvial.plan.views.builder import columns_of
 from fluvial.plan.views.from_clause import Environment
 from fluvial.plan.views.names import Field, Namespace, Relation
 from fluvial.plan.views.nodes import Node
+from fluvial.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.plan.views.subqueries import SubqueryPlanner
 from fluvial.plan.views.syntax import (
-    NotDivisibleError,
     Tree,
     column_of,
     conjuncts_of,
@@ -40,7 +40,7 @@ class SelectPlanner:
         self._names = names
         self._modifiers = {modifier["type"]: modifier for modifier in query["modifiers"]}
         if len(self._modifiers) < len(query["modifiers"]):
-            raise NotDivisibleError("ORDER BY or LIMIT twice")
+            raise NotDivisibleError(Obstacle.REPEATED_MODIFIER)
         self._subqueries = SubqueryPlanner(environment)
 
     def plan(self, source: Relation, where: Sequence[Tree] = ()) -> Relation:
@@ -48,11 +48,11 @@ class SelectPlanner:
         query = self._query
         select, namespace = Namespace(source.fields, self._subqueries.resolve).resolve_select(query["select_list"])
         if len(select) != len(self._names):
-            raise NotDivisibleError("an expression gives several columns")
+            raise NotDivisibleError(Obstacle.SEVERAL_COLUMNS)
         node = self._subqueries.filter(source.node, [namespace.resolve(part) for part in where])
         groups = self._resolve_groups(select, namespace)
         if len(query["group_sets"]) > 1 and not all(map(columns_of, groups)):
-            raise NotDivisibleError("a constant in grouping sets")
+            raise NotDivisibleError(Obstacle.GROUPING_CONSTANT)
         is_grouped = bool(
             groups
             or query["group_sets"]
@@ -102,11 +102,11 @@ class SelectPlanner:
             node = self._subqueries.filter(node, [parse_expression(f"{node.columns[-1]} = 1")])
         elif "DISTINCT_MODIFIER" in self._modifiers:
             if not set(columns) <= set(outputs):
-                raise NotDivisibleError("DISTINCT with an order by other columns")
+                raise NotDivisibleError(Obstacle.DISTINCT_ORDER)
             node, _ = plan_aggregation(self._builder, node, [reference(column) for column in outputs], [])
         if modifier := self._modifiers.get("LIMIT_MODIFIER"):
             if modifier["limit_type"] != "ROW_COUNT":
-                raise NotDivisibleError("a LIMIT in percent")
+                raise NotDivisibleError(Obstacle.PERCENT_LIMIT)
             limit = _count_rows(modifier["limit"], _ALL_ROWS)
             node = plan_limit(self._builder, node, orders, limit, _count_rows(modifier["offset"], 0))
         return Relation(node, tuple(map(Field, self._names, outputs)))
@@ -120,7 +120,7 @@ class SelectPlanner:
         plain = [item for item in select if not find(item, lambda part: is_aggregate(part) or is_window(part))]
         groups = [item for item in plain if columns_of(item)]
         if find(plain, is_subquery) or not (groups or find(select, is_aggregate)):
-            raise NotDivisibleError("GROUP BY ALL with a subquery, or without columns")
+            raise NotDivisibleError(Obstacle.GROUP_BY_ALL)
         return groups
 
     def _resolve_orders(self, select: list[Tree], namespace: Namespace) -> list[Tree]:
@@ -143,7 +143,7 @@ class SelectPlanner:
 def _count_rows(expression: Tree | None, default: int) -> int:
     """Return the value of ``LIMIT`` or ``OFFSET``."""
     if find(expression, is_subquery):
-        raise NotDivisibleError("a subquery in LIMIT")
+        raise NotDivisibleError(Obstacle.SUBQUERY_IN_LIMIT)
     return (
         default
         if expression is None

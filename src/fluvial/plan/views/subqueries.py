@@ -8,8 +8,8 @@ from fluvial.plan.views.from_clause import Correlated, Environment, plan_from, t
 from fluvial.plan.views.joins import plan_subquery
 from fluvial.plan.views.names import Namespace, Relation
 from fluvial.plan.views.nodes import Node
+from fluvial.plan.views.obstacles import NotDivisibleError, Obstacle
 from fluvial.plan.views.syntax import (
-    NotDivisibleError,
     Tree,
     arguments_of,
     column_of,
@@ -56,7 +56,7 @@ class SubqueryPlanner:
     def plan_correlated(self, query: Tree, outer: Namespace) -> Correlated:
         """Plan the part of a query that does not depend on the outer row: its ``FROM`` and some of its ``WHERE``."""
         if query["type"] != "SELECT_NODE" or query["cte_map"]["map"]:
-            raise NotDivisibleError("WITH or a set operation in a correlated subquery")
+            raise NotDivisibleError(Obstacle.COMPOUND_SUBQUERY)
         where = split_condition(query["where_clause"])
         inner = self.filter_early(plan_from(self._environment, query["from_table"], where), where)
         select, namespace = Namespace(inner.fields, outer=outer).resolve_select(query["select_list"])
@@ -64,7 +64,7 @@ class SubqueryPlanner:
         names = [item["alias"] or field_names.get(column_of(item) or "", "") for item in select]
         mentioned = {(column_of(part) or "").lower() for part in walk([query["having"], query["qualify"]])}
         if mentioned & namespace.aliases.keys() & {name.lower() for name in field_names.values()}:
-            raise NotDivisibleError("a name that is a column and an alias in a correlated subquery")
+            raise NotDivisibleError(Obstacle.AMBIGUOUS_ALIAS)
         numbers = {name.lower(): parse_expression(str(number)) for number, name in enumerate(names, 1) if name}
         conditions = [namespace.resolve(condition) for condition in where]
         source = parse_query(f"FROM __input1 WHERE {' AND '.join(map(print_expression, conditions)) or 'true'}")
@@ -104,7 +104,7 @@ class SubqueryPlanner:
         columns = {}
         for key, expression in {signature(part): part for part in find(tree, lambda part: _PLAN in part)}.items():
             if find(expression["child"], lambda part: is_subquery(part) or is_window(part)):
-                raise NotDivisibleError("a subquery or window function before IN")
+                raise NotDivisibleError(Obstacle.OPERAND_OF_IN)
             plan = self._plans[expression[_PLAN]]
             not_null = node.traits.not_null | plan.node.traits.not_null
             # In IN, unequal rows only decide between false and null, which is the same to a whole condition.

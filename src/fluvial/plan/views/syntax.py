@@ -18,10 +18,6 @@ _AGGREGATE_MACROS = (
 _UNNESTING = ("unnest", "unlist", "generate_subscripts", "regexp_split_to_table")
 
 
-class NotDivisibleError(Exception):
-    """The planner cannot cut a query into nodes. The query then becomes one node, which reads all of its input."""
-
-
 @cache
 def _planning_database() -> Any:
     return open_database(PLANNING_BYTES)

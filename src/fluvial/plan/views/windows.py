@@ -18,6 +18,7 @@ from fluvial.plan.views.nodes import (
     SCOPE,
     WHOLE_SCOPE,
     Access,
+    Kind,
     Node,
     Reach,
     Recompute,
@@ -72,7 +73,7 @@ def _plan_window(builder: Builder, node: Node, calls: list[Tree]) -> Recompute:
     return _extend_rows(node, "ranking" if is_ranking else "window", results, "FROM __input0", access)
 
 
-def _extend_rows(node: Node, kind: str, results: dict[str, str], clauses: str, access: Access) -> Recompute:
+def _extend_rows(node: Node, kind: Kind, results: dict[str, str], clauses: str, access: Access) -> Recompute:
     return Recompute(
         kind=kind,
         inputs=(node,),
