@@ -224,6 +224,14 @@ def test_coordinator_sends_requests_and_reports_errors_through_two_methods() -> 
     assert parameters(coordinator._push_error_to_user) == ["self", "exc"]
 
 
+def test_coordinator_takes_its_assignment_while_it_joins() -> None:
+    coordinator = group_coordinator.GroupCoordinator
+    assert parameters(coordinator._do_rejoin_group) == ["self", "subscription"]
+    assert "_on_join_complete" in coordinator._do_rejoin_group.__code__.co_names
+    assert parameters(coordinator._on_join_complete)[3:] == ["protocol", "member_assignment_bytes"]
+    assert parameters(coordinator._lookup_assignor) == ["self", "name"]
+
+
 class Coordinator:
     """The part of aiokafka's group coordinator that sends requests; ``answers`` are the next responses."""
 

@@ -2,7 +2,8 @@
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import hashlib
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Set
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -29,6 +30,10 @@ CLOSE_SECONDS = 10.0
 FETCH_SECONDS = 30.0
 HEARTBEAT_SECONDS = 10.0
 RETRY_MS = 500
+
+
+class _StaleAssignmentError(Exception):
+    """An assignment was made for other topics than those of this member."""
 
 
 class StickyAssignor:
@@ -68,7 +73,20 @@ class StickyAssignor:
             rest = iter(sorted(free))
             for m, share in shares.items():
                 after[m][topic] += islice(rest, share - len(after[m][topic]))
-        return {m: Assignment(0, [(t, ps) for t, ps in topics.items() if ps], b"") for m, topics in after.items()}
+        return {
+            m: Assignment(0, [(t, ps) for t, ps in topics.items() if ps], _digest_topics(topics))
+            for m, topics in after.items()
+        }
+
+    def is_stale(self, assignment: Assignment, topics: Set[str]) -> bool:
+        """Return whether an assignment was made for other topics. Leaders of versions up to 0.3 add no digest."""
+        if assignment.user_data:
+            return bool(assignment.user_data != _digest_topics(topics))
+        return any(tp.topic not in topics for tp in assignment.partitions())
+
+
+def _digest_topics(topics: Iterable[str]) -> bytes:
+    return hashlib.blake2b(" ".join(sorted(topics)).encode(), digest_size=8).digest()
 
 
 class RebalanceListener(stock.ConsumerRebalanceListener):  # type: ignore[misc]
@@ -122,7 +140,28 @@ class ConsumerThread(stock.AIOKafkaConsumerThread):  # type: ignore[misc]
         coordinator = consumer._coordinator
         coordinator._push_error_to_user = partial(self._on_not_in_group, coordinator._push_error_to_user)
         coordinator._send_req = partial(self._ask_coordinator, coordinator._send_req)
+        coordinator._on_join_complete = partial(self._take_assignment, coordinator._on_join_complete)
+        coordinator._do_rejoin_group = partial(self._try_joining, coordinator._do_rejoin_group)
         correct_committed_offsets(coordinator)
+
+    async def _take_assignment(
+        self, take: Callable[..., Awaitable[None]], generation: int, member_id: str, protocol: str, encoded: bytes
+    ) -> None:
+        """Refuse the assignment of a crashed predecessor with other topics, which Kafka gives to a static member."""
+        consumer = self._ensure_consumer()
+        assignor = consumer._coordinator._lookup_assignor(protocol)
+        assignment = Assignment.decode(encoded)
+        if isinstance(assignor, StickyAssignor) and assignor.is_stale(assignment, consumer.subscription()):
+            assignor.on_assignment(assignment)  # changes its metadata, so that the next join starts a rebalance
+            raise _StaleAssignmentError
+        await take(generation, member_id, protocol, encoded)
+
+    async def _try_joining(self, join: Callable[[Any], Awaitable[bool]], subscription: Any) -> bool:
+        try:
+            return await join(subscription)
+        except _StaleAssignmentError:
+            self._ensure_consumer()._coordinator.request_rejoin()
+            return False
 
     @property
     def _join_seconds(self) -> float:
