@@ -73,12 +73,6 @@ class Assignment:
             starts = {tp.partition: self.states[tp].stage.live_offset for tp in new if tp.topic == topic}
             log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
 
-    def required_offset(self, tp: TP) -> int | None:
-        """Return the least offset that must still be in a partition's log, if there is one."""
-        offset = self.states[tp].stage.required_offset
-        # Views that have lost their rows would silently leave out what retention has deleted.
-        return 0 if offset is None and self.checkpoints.id_of(tp) in self.checkpoints.store.lost_segments else offset
-
     async def _load_next(self, groups: Iterator[_Snapshots]) -> _Snapshots:
         if self._loads:
             await asyncio.wait(self._loads)

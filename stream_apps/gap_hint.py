@@ -1,32 +1,76 @@
 """What an operator can do when Kafka has deleted records that a worker has not processed."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 from faust.types import TP
 
 from fluvial.parsing.timestamps import readable_utc
+from fluvial.stream_apps.stage import Branch, PartitionStage
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.gaps import Gap
 
 
-def gap_hint(gaps: Sequence[Gap], newest_ms: Mapping[TP, int]) -> str:
-    """Return the possible commands; ``newest_ms`` is the event time that each partition has reached."""
-    anew = [g for g in gaps if not g.lost]
-    if anew:
-        return f"new rows would lose against those from the longer log: {APPLY_HINT}"
-    accept = " ".join(f"--from-available {g.choice}" for g in gaps)
-    spans = [_span(g, newest_ms.get(TP(g.topic, g.partition))) for g in gaps]
-    return (
-        f"1. continue without them, once; the ledger counts them as skipped: fluvial worker {accept}; "
-        f"windows that lack events: {'; '.join(spans)}. "
-        "2. If `fluvial archive` has them: do 1, then recompute these windows with fluvial replay PIPELINE --archive DIR "
-        "--from … --to …. 3. Keep records longer than a worker may be down: increase the topic's retention.ms"
-    )
+@dataclass(frozen=True, slots=True)
+class GapAdvisor:
+    """Explains the gaps in a worker's partitions. ``stages`` returns the assigned ones."""
+
+    stages: Callable[[], Mapping[TP, PartitionStage]]
+
+    def find_readers(self, gap: Gap) -> list[str]:
+        """Return the owners of the steps that need deleted records."""
+        return [stage.rebuilds.owner(branch.head.name) for stage, branch in self._find_branches(gap)]
+
+    def can_skip(self, gap: Gap) -> bool:
+        """Return whether these steps could continue after the gap."""
+        return all(branch.step.can_skip_records for _, branch in self._find_branches(gap))
+
+    def describe_choices(self, gaps: Sequence[Gap]) -> str:
+        """Return the possible commands."""
+        if not all(gap.lost for gap in gaps):
+            return f"new rows would lose against those from the longer log: {APPLY_HINT}"
+        readers = sorted({name for gap in gaps for name in self.find_readers(gap)})
+        # A declared rekeyed topic is named like a topic, and only tables can be rebuilt by name.
+        tables = ",".join(name for name in readers if "." not in name) or "PIPELINE"
+        rebuild = (
+            f"compute the rows again: `fluvial apply --rebuild {tables}`, with --archive DIR if `fluvial archive` has the "
+            "deleted events, or with --incomplete to do without them. Until then, the tables keep their rows"
+        )
+        if not all(map(self.can_skip, gaps)):
+            return f"these records are intermediate results, which --from-available cannot skip. Instead, {rebuild}"
+        if not any(branch.records for gap in gaps for _, branch in self._find_branches(gap)):
+            return (
+                "no checkpoint covers the deleted records: the checkpoints are lost or damaged, or the view is new. "
+                f"1. {rebuild}. 2. Only if no worker has ever read these records, {self._describe_skipping(gaps)}"
+            )
+        return (
+            f"1. {self._describe_skipping(gaps)}. 2. Or {rebuild}. "
+            "3. Keep records longer than a worker may be down, or a view left out: increase the topic's retention.ms"
+        )
+
+    def _describe_skipping(self, gaps: Sequence[Gap]) -> str:
+        options = " ".join(f"--from-available {gap.choice}" for gap in gaps)
+        command = f"continue without them, once; the ledger counts them as skipped: fluvial worker {options}"
+        spans = []
+        for gap in gaps:
+            times = [branch.head.newest_ms for _, branch in self._find_branches(gap)]
+            if known_times := [time for time in times if time is not None]:
+                spans.append(_span(gap, min(known_times)))
+        if not spans:
+            return f"{command}. Then repeat each `fluvial erase` of that time"
+        return (
+            f"{command}; windows that lack events: {'; '.join(spans)}. If `fluvial archive` has them, then recompute "
+            "these windows with fluvial replay PIPELINE --archive DIR --from … --to …"
+        )
+
+    def _find_branches(self, gap: Gap) -> list[tuple[PartitionStage, Branch]]:
+        stage = self.stages().get(TP(gap.topic, gap.partition))
+        return [] if stage is None else [(stage, branch) for branch in stage.branches_before(gap.first)]
 
 
-def _span(gap: Gap, newest_ms: int | None) -> str:
+def _span(gap: Gap, newest_ms: int) -> str:
     # The record's timestamp can be the broker's (LogAppendTime): it says when an event was published, not its event time.
-    since = "the last processed event" if newest_ms is None else f"event time {readable_utc(newest_ms)}"
+    since = f"event time {readable_utc(newest_ms)}"
     until = (
         "the first remaining record"
         if gap.first_ms is None

@@ -11,6 +11,8 @@ from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
 from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.first_offsets import FirstOffsets
+from fluvial.stream_apps.left_out import add_owners, repetition_name
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
 
@@ -18,11 +20,6 @@ from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
 def seed_name(topic: str) -> str:
     """Return the name of the checkpoints in which `fluvial apply` hands the state after a topic's archive to the workers."""
     return f"{topic}@archive"
-
-
-def repetition_name(follower: str, head: str) -> str:
-    """Return the name of the operator that computes the rows of ``head`` again, for a follower that was added later."""
-    return f"{follower}:{head}"
 
 
 def operator_owners(plan: TopicPlan) -> dict[str, str]:
@@ -50,6 +47,8 @@ class StageRebuilds:
         deployment: DeploymentRecord,
         erased: ErasedOffsets = NOTHING_ERASED,
         skipped_by_views: Mapping[str, ErasedOffsets] | None = None,
+        *,
+        first_offsets: FirstOffsets | None = None,
     ) -> None:
         self.deployment = deployment
         self._place = f"{plan.topic}[{partition}]"
@@ -67,16 +66,27 @@ class StageRebuilds:
             for rebuild in deployment.rebuilds[owner].by_topic()
             if rebuild.topic == plan.topic and partition < len(rebuild.end_offsets)
         }
+        self._first_offsets = {
+            owner: by_topic[plan.topic][partition]
+            for owner, by_topic in (first_offsets or {}).items()
+            if partition < len(by_topic.get(plan.topic, ()))
+        }
         self._event_time = plan.event_time
+
+    def owner(self, operator: str) -> str:
+        """Return the `Step.owner` of an operator."""
+        return self._owners.get(operator, operator)
 
     def generation(self, operator: str) -> int:
         """Return the generation of an operator's state."""
-        return self.deployment.generation(self._owners.get(operator, operator))
+        return self.deployment.generation(self.owner(operator))
 
     def first_offset(self, operator: str) -> int:
         """Return where an operator without a state starts. It is the same for all workers, and so are its rows."""
         rebuild = self._rereading.get(operator)
-        return rebuild.first_offsets[self._partition] if rebuild else 0
+        if rebuild is not None:
+            return rebuild.first_offsets[self._partition]
+        return self._first_offsets.get(self.owner(operator), 0)
 
     def is_rereading(self, operator: str, offset: int) -> bool:
         """Return whether an operator at this offset has yet to read records that its former generation had."""
@@ -90,16 +100,16 @@ class StageRebuilds:
             CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
         """
         components = {}
-        for name, component in snapshot["components"].items():
+        for name, component in add_owners(snapshot["components"]).items():
             stored = component.get("generation", snapshot["generation"])
-            current = self.generation(name)
+            current = self.deployment.generation(self._owners.get(name, component["owner"]))
             if stored > current and name in self._owners:
                 raise CheckpointError(
                     f"{self._owners[name]} has generation {stored} in the checkpoint of {self._place}, "
                     f"but {current} in the deployment that this worker has read",
                     hint=f"start the worker again; if that does not help, {APPLY_HINT}",
                 )
-            if stored == current:
+            if stored >= current:
                 components[name] = component
         return components
 

@@ -17,6 +17,7 @@ from fluvial.plan.descriptions import describe_pipeline, describe_view
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.left_out import Components, repetition_name, select_left_out
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import (
     Flow,
@@ -28,7 +29,7 @@ from fluvial.stream_apps.operators.protocol import (
 )
 from fluvial.stream_apps.operators.registry import build_operator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
-from fluvial.stream_apps.rebuilds import StageRebuilds, repetition_name
+from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
 from fluvial.stream_apps.repair.protocol import Repairs
 from fluvial.stream_apps.validation import Rejection, take_batch, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
@@ -55,6 +56,7 @@ class Branch:
         records: how many these were.
         newest_record_ms: Kafka's timestamp of the last one since it was restored.
         dead_lettered: how many of them were invalid for the head.
+        skipped: how many offsets were deleted before it read them.
         repeats: the branch whose rows the head computes again, until its followers have caught up and move there.
     """
 
@@ -66,6 +68,7 @@ class Branch:
     dead_lettered: int = 0
     repeats: "Branch | None" = None
     newest_record_ms: int | None = None
+    skipped: int = 0
 
     @property
     def operators(self) -> list[Operator]:
@@ -76,8 +79,8 @@ class Branch:
 class PartitionStage:
     """The state of one partition of a source topic. Not thread-safe.
 
-    Branches that were added later are behind the others. They get their records through `catch_up`, so that `process` can
-    continue with the live ones meanwhile.
+    Branches that were added later, or left out for a while, are behind the others. They get their records through
+    `catch_up`, so that `process` can continue with the live ones meanwhile.
     """
 
     def __init__(
@@ -117,6 +120,8 @@ class PartitionStage:
         self._partitioning = partitioning
         self.placement = Placement()
         self.report_progress: Callable[[], None] = ignore_progress
+        self._left_out: Components = {}
+        self._left_out_declarations: dict[str, Any] = {}
         self.branches = [self._new_branch(step) for step in plan.steps]
         #: The invalidations of the operators that have any, by the owner of their step.
         self.repairs: dict[str, Repairs] = {
@@ -154,21 +159,22 @@ class PartitionStage:
         return self.next_offset < self.live_offset
 
     @property
-    def required_offset(self) -> int | None:
-        """The least offset that must still be in the log; None if no branch has processed any record."""
-        return min((branch.next_offset for branch in self.branches if branch.next_offset), default=None)
-
-    @property
     def newest_ms(self) -> int | None:
         """The event time (epoch ms) that the partition has reached; None before the first event or tick."""
         times = [branch.head.newest_ms for branch in self._publishing_branches()]
         return max((time for time in times if time is not None), default=None)
 
+    def branches_before(self, offset: int) -> list[Branch]:
+        """Return the branches that need records before an offset."""
+        return [branch for branch in self.branches if branch.next_offset < offset]
+
     def skip(self, lost: int, first: int) -> None:
-        """Continue at offset ``first``, ``lost`` offsets after the required one, as an operator has decided."""
+        """Continue at offset ``first``, ``lost`` offsets after `next_offset`, as the user has decided."""
         self.skipped += lost
-        for branch in self.branches:
-            branch.next_offset = max(branch.next_offset, first)
+        for branch in self.branches_before(first):
+            branch.skipped += first - branch.next_offset
+            branch.next_offset = first
+        self._end_repetitions()
 
     def process(self, records: RecordColumns, log_end: int = 0) -> StageOutput:
         """Process the records from `live_offset` on. ``log_end`` is the end of the partition when they were fetched.
@@ -210,14 +216,17 @@ class PartitionStage:
         live_offset = self.live_offset
         records = before_offset(records, live_offset)
         output = StageOutput(records=len(records))
-        behind = [branch for branch in self.branches if branch.next_offset < live_offset]
         # Records that are invalid for all branches already have their dead letters.
-        self._run(behind, Flow(records, self.validate(records)[0], log_end, output))
-        for branch in behind:
+        self._run(self.branches_before(live_offset), Flow(records, self.validate(records)[0], log_end, output))
+        self._end_repetitions()
+        return output
+
+    def _end_repetitions(self) -> None:
+        """Move the followers that have caught up to their heads."""
+        for branch in self.branches:
             if branch.repeats is not None and branch.next_offset == branch.repeats.next_offset:
                 branch.repeats.followers += branch.followers
                 self.branches = [other for other in self.branches if other is not branch]
-        return output
 
     def flush(self, request: Flush, kind: type[Step] | None = None) -> StageOutput:
         """Return the dirty rows that are due, of all steps or those of one class. They count as published from now on."""
@@ -246,7 +255,7 @@ class PartitionStage:
                     "records": branch.records,
                     **outcomes,
                     "dead_lettered": branch.dead_lettered,
-                    "skipped": self.skipped,
+                    "skipped": branch.skipped,
                     **({} if branch.head.repairs is None else branch.head.repairs.counts),
                 }
         return ledger
@@ -277,17 +286,22 @@ class PartitionStage:
                 "next_offset": branch.next_offset,
                 "records": branch.records,
                 "dead_lettered": branch.dead_lettered,
+                "skipped": branch.skipped,
+                "owner": self.rebuilds.owner(operator.name),
+                "head": branch.step.name,
                 "arrays": operator.state(buffer),
             }
             for branch in self.branches
             for operator in branch.operators
         }
+        components |= {name: dict(component) for name, component in self._left_out.items()}
         return {
             "topic": self.plan.topic,
             "partition": self.partition,
             "generation": self._generation,
             "revision": self.rebuilds.deployment.revision,
             "declared": {
+                **self._left_out_declarations,
                 **{pipeline.name: describe_pipeline(pipeline) for pipeline in self.plan.pipelines},
                 **{view.name: describe_view(view) for view in self.plan.views},
             },
@@ -301,7 +315,7 @@ class PartitionStage:
         }
 
     def restore(self, snapshot: Mapping[str, Any]) -> list[str]:
-        """Restore a snapshot (with whole arrays); return the names of missing operators, which start at offset 0.
+        """Restore a snapshot (with whole arrays); return the names of missing operators, which start at their first offset.
 
         Raises:
             CheckpointError: the snapshot is of another partition or generation, or a declaration has changed.
@@ -315,9 +329,17 @@ class PartitionStage:
         self.records, self.ticks, self.dead_lettered = (int(snapshot[f]) for f in ("records", "ticks", "dead_lettered"))
         self.skipped = int(snapshot.get("skipped", 0))
         self.placement = Placement.of_checkpoint(snapshot)
-        components = self.rebuilds.current_components(snapshot)
+        components = {
+            name: {"skipped": self.skipped, **component}
+            for name, component in self.rebuilds.current_components(snapshot).items()
+        }
         self._refuse_moved_pipelines(components)
-        return [name for branch in list(self.branches) for name in self._restore_branch(branch, components)]
+        self._left_out = select_left_out(components, operator_owners(self.plan))
+        declarations = snapshot.get("declared", {})
+        self._left_out_declarations = {name: declarations[name] for name in self._left_out if name in declarations}
+        missing = [name for branch in list(self.branches) for name in self._restore_branch(branch, components)]
+        self._end_repetitions()
+        return missing
 
     def _publishing_branches(self) -> list[Branch]:
         return [branch for branch in self.branches if branch.repeats is None]
@@ -392,6 +414,7 @@ class PartitionStage:
         # Older checkpoints have only the counts of the stage, which are the same except for a branch that was behind.
         branch.records = int(head.get("records", self.records))
         branch.dead_lettered = int(head.get("dead_lettered", self.dead_lettered))
+        branch.skipped = int(head["skipped"])
         missing = []
         for follower in list(branch.followers):
             stored = components.get(follower.name)

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from fluvial.avro.decoder import Decoder
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.first_offsets import FirstOffsets
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.placement import Partitioning
 from fluvial.stream_apps.rebuilds import StageRebuilds
@@ -27,6 +28,7 @@ class StageFactory:
         key_fields: the field that is the record key, for the topics in which misplaced events are counted.
         erased_for_rebuilds: the records that rebuilds of pipelines ignore.
         skipped_by_views: the erased records that each view ignores.
+        first_offsets: where pipelines without a state or a rebuild start.
     """
 
     settings: WorkerSettings
@@ -38,6 +40,7 @@ class StageFactory:
     erased_for_rebuilds: ErasedOffsets = field(default_factory=dict)
     lookups: Lookups = field(default_factory=lambda: NO_LOOKUPS)
     skipped_by_views: Mapping[str, ErasedOffsets] = field(default_factory=dict)
+    first_offsets: FirstOffsets = field(default_factory=dict)
 
     def new_stage(self, topic: str, partition: int) -> PartitionStage:
         """Return a stage with an empty state."""
@@ -52,7 +55,14 @@ class StageFactory:
             generation=self.settings.generation,
             upstream_partitions=plan.upstream_partitions(self.partitions),
             partitioning=Partitioning(key_field, self.partitions[topic]) if key_field else None,
-            rebuilds=StageRebuilds(plan, partition, self.deployment, self.erased_for_rebuilds, self.skipped_by_views),
+            rebuilds=StageRebuilds(
+                plan,
+                partition,
+                self.deployment,
+                self.erased_for_rebuilds,
+                self.skipped_by_views,
+                first_offsets=self.first_offsets,
+            ),
             lookups=self.lookups,
             partitions=self.partitions,
             settings=self.settings,

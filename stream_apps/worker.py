@@ -27,7 +27,7 @@ from fluvial.stream_apps.admission import Admission
 from fluvial.stream_apps.assignment import Assignment
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
-from fluvial.stream_apps.gap_hint import gap_hint
+from fluvial.stream_apps.gap_hint import GapAdvisor
 from fluvial.stream_apps.hand_over import HandOver, PartitionDroppedError
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.operators.alerts.corrections.service import AlertCorrector
@@ -170,13 +170,21 @@ class Worker:
         self.is_live = True
         self.assigned = asyncio.Event()
         self._pool = ThreadPoolExecutor(2, "fluvial-stage")
+        advisor = GapAdvisor(lambda: self.stages)
+        gaps = GapPolicy(
+            from_available or AcceptedGaps(),
+            self._on_skipped,
+            advisor.describe_choices,
+            readers=advisor.find_readers,
+            can_skip=advisor.can_skip,
+        )
         self.app: BatchApp = clients.app(
             settings.group,
             kafka,
             topics=[BatchTopic(t, partitions[t]) for t in plans],
             positions=self._positions,
             on_revoked=self._on_revoked,
-            gaps=GapPolicy(from_available or AcceptedGaps(), self._on_skipped, self._choices),
+            gaps=gaps,
             instance_id=settings.instance_id,
             web_port=settings.web_port,
             stall_seconds=settings.stall_seconds,
@@ -189,7 +197,9 @@ class Worker:
         self._cpu_budget = CpuBudget(clients.clock, clients.process_clock)
         self._view_flush = Trigger(self._flush_views_early, VIEW_FLUSH_SECONDS)
         self._pacer = JoinPacer(clients.clock)
-        self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch, lambda: self._pacer.waiting_in_catch_up)
+        self._catch_up = CatchUpReader(
+            self.app, kafka, self._catch_up_batch, lambda: self._pacer.waiting_in_catch_up, gaps
+        )
         host = RepairHost(
             partitions=lambda: list(self._states.values()),
             encoder=lambda stage: CorrectionEncoder(stage.plan, writers, partitions, self.deployment, self.is_live),
@@ -544,19 +554,12 @@ class Worker:
         for stage in self.stages.values():
             self._wake_corrections(stage)
         self.assigned.set()
-        needed = {tp: self.assignment.required_offset(tp) for tp in self._states}
-        return {
-            tp: StartPosition(self._states[tp].stage.live_offset, at) for tp, at in needed.items() if at is not None
-        }
+        return {tp: StartPosition(stage.live_offset, stage.next_offset) for tp, stage in self.stages.items()}
 
     async def _on_skipped(self, gap: Gap) -> None:
         state = self._states[TP(gap.topic, gap.partition)]
         state.stage.skip(gap.lost, gap.first)
         await self._checkpoints.write(state)
-
-    def _choices(self, gaps: Sequence[Gap]) -> str:
-        newest = {tp: h.stage.newest_ms for tp, h in self._states.items()}
-        return gap_hint(gaps, {tp: ms for tp, ms in newest.items() if ms is not None})
 
     async def _on_revoked(self, tps: frozenset[TP]) -> None:
         await self._hand_over.revoke([self._states[tp] for tp in tps if tp in self._states])

@@ -54,7 +54,6 @@ from fluvial.stream_apps.checkpoints.format import (
 )
 from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord
 from fluvial.stream_apps.checkpoints.segments import (
-    DIRECTORY,
     SegmentStore,
     Upload,
     Uploads,
@@ -536,8 +535,6 @@ class CheckpointStore:
         self._index = KeyIndex(self._read)
         read_segments = read_segments or read or partial(read_topic, kafka, segment_topic(topic))
         self.segments = SegmentStore(topic, self._index, read_segments)
-        #: The places that had checkpoints with segments when they were loaded, but no usable one.
-        self.lost_segments: set[StateId] = set()
 
     async def write(
         self, publisher: Publisher, place: StateId, next_offset: int, snapshot: Mapping[str, Any]
@@ -682,14 +679,9 @@ class CheckpointStore:
         for place in found:
             loaded_through = max(found[place].keys.values(), default=-1)
             line = self._lines[place] = _WriterState(Uploads(at[place]), loaded_through)
-            self.lost_segments.discard(place)
             if place in chosen:
                 line.previous_keys = chosen[place].keys
                 line.uploads.by_segment.update(chosen[place].uploads)
-            elif any(
-                DIRECTORY in arrays for m in found[place].manifests.values() for arrays in m.manifest.arrays.values()
-            ):
-                self.lost_segments.add(place)
         return {place: chosen[place].snapshot if place in chosen else None for place in found}
 
     def _read_newest(

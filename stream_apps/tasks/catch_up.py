@@ -1,4 +1,8 @@
-"""Read the log for pipelines that were added to a running deployment, while the worker's consumer stays with the live ones."""
+"""Read the log for views and pipelines that are behind, while the worker's consumer stays with the live ones.
+
+A fetched batch waits for its turn, and meanwhile the live offset moves on. Under steady traffic, the two would never meet. So
+the reader applies backpressure: it pauses the live partition whenever the distance does not shrink, and for the last records.
+"""
 
 import asyncio
 import logging
@@ -7,13 +11,12 @@ from contextlib import asynccontextmanager
 
 from faust.types import TP
 
-from fluvial.columnar.records import RecordColumns
-from fluvial.errors import CheckpointError, TransportError
+from fluvial.errors import TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.app import BatchApp
 from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.messages import columns_of
+from fluvial.transport.gaps import Gap, GapPolicy, MissingOffsetsError
 from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
@@ -34,9 +37,12 @@ class CatchUpReader:
         kafka: KafkaSettings,
         process: Callable[[FetchedBatch], Awaitable[None]],
         waiting: Callable[[], Set[TP]] = frozenset,
+        gaps: GapPolicy | None = None,
     ) -> None:
         """``waiting`` returns the partitions that should not be read for now."""
         self._waiting = waiting
+        self._gaps = gaps or GapPolicy()
+        self._paused: set[TP] = set()
         self._app = app
         self._kafka = kafka
         self._process = process
@@ -68,36 +74,45 @@ class CatchUpReader:
             await self.stop()
 
     async def _run(self, stages: dict[TP, PartitionStage]) -> None:
+        # The consumer first checks that no partition lacks records. Otherwise, a table would be updated in part.
+        while not self._app.consumer.flow_active:  # noqa: ASYNC110 — Faust has no event for all cases
+            await asyncio.sleep(WAITING_SECONDS)
+        self._paused = set()  # a rebalance resumes all partitions
         while stages and self._app.failure is None:
             try:
                 async with LogReader(self._kafka, {tp.topic for tp in stages}, partition_bytes=FETCH_BYTES) as reader:
+                    await self._seek(reader, stages)
                     await self._read(reader, stages)
+            except MissingOffsetsError as e:
+                await asyncio.shield(self._app.fail_stop(e))
             except TransportError as e:
                 log.warning("new pipelines cannot catch up: %s; retrying in %.0f s", e, RETRY_SECONDS)
+                self._pause_only(set())
                 await asyncio.sleep(RETRY_SECONDS)
             except Exception as e:  # noqa: BLE001 — after any other error, the pipelines would stay behind silently
                 await asyncio.shield(self._app.fail_stop(e))  # stopping the app cancels this task
 
+    async def _seek(self, reader: LogReader, stages: Mapping[TP, PartitionStage]) -> None:
+        bounds = await reader.bounds(stages)
+        starts = {(tp.topic, tp.partition): stage.next_offset for tp, stage in stages.items()}
+        gaps = [Gap(*place, offset, *bounds[place]) for place, offset in starts.items() if offset < bounds[place][0]]
+        if gaps:
+            raise self._gaps.error(gaps)
+        reader.start(starts)
+
     async def _read(self, reader: LogReader, stages: dict[TP, PartitionStage]) -> None:
         """Read until all stages have caught up, removing each that has."""
-        starts = {}
-        for (topic, partition), (first, end) in (await reader.bounds(stages)).items():
-            tp = TP(topic, partition)
-            required = stages[tp].required_offset
-            if required is not None and required < first:
-                raise CheckpointError(
-                    f"retention has deleted {topic}[{partition}]@{required} before a new pipeline has read it",
-                    hint="restart the worker: it then names the missing records and the choices",
-                )
-            if stages[tp].next_offset < first:  # a new pipeline starts with the first record that the log has
-                await self._process(_empty_batch(tp, first, end))
-            if stages[tp].is_catching_up:
-                starts[topic, partition] = stages[tp].next_offset
-            else:
+        least_distances = {tp: _measure_distance(stage) for tp, stage in stages.items()}
+        while self._app.failure is None:
+            for tp in [tp for tp, stage in stages.items() if not stage.is_catching_up]:
+                log.info("%s[%d]: all pipelines have caught up", *tp)
+                reader.stop(tp)
                 del stages[tp]
-        reader.start(starts)
-        while stages and self._app.failure is None:
-            if not (readable := stages.keys() - self._waiting()):
+            readable = stages.keys() - self._waiting()
+            self._pause_only(self._paused & readable)
+            if not stages:
+                return
+            if not readable:
                 await asyncio.sleep(WAITING_SECONDS)
                 continue
             seconds = POLL_SECONDS if len(readable) == len(stages) else WAITING_SECONDS
@@ -106,14 +121,22 @@ class CatchUpReader:
                 if tp not in stages:  # fetched before its partition had caught up
                     continue
                 await self._process(batch)
-                if not stages[tp].is_catching_up:
-                    log.info("%s[%d]: all pipelines have caught up", *tp)
-                    reader.stop(tp)
-                    del stages[tp]
+                distance = _measure_distance(stages[tp])
+                is_near_end = batch.next_offset >= batch.log_end
+                must_wait = distance > 0 and (is_near_end or distance >= least_distances[tp])
+                least_distances[tp] = min(distance, least_distances[tp])
+                self._pause_only(self._paused | {tp} if must_wait else self._paused - {tp})
+
+    def _pause_only(self, tps: set[TP]) -> None:
+        consumer = self._app.consumer
+        if not consumer.flow_active:  # they may have been revoked
+            return
+        if resumed := self._paused - tps:
+            consumer.resume_partitions(resumed)
+        if tps:  # each time, because other kinds of backpressure resume partitions too
+            consumer.pause_partitions(tps)
+        self._paused = tps
 
 
-def _empty_batch(tp: TP, next_offset: int, log_end: int) -> FetchedBatch:
-    def columns() -> RecordColumns:
-        return columns_of(tp.topic, tp.partition, [], next_offset)
-
-    return FetchedBatch(tp.topic, tp.partition, 0, next_offset, 0, columns, log_end=log_end)
+def _measure_distance(stage: PartitionStage) -> int:
+    return stage.live_offset - stage.next_offset

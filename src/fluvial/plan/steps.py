@@ -45,6 +45,11 @@ class Step(ABC):
         return ()
 
     @property
+    def can_skip_records(self) -> bool:
+        """Whether its results after a gap in the topic are those of the remaining records."""
+        return True
+
+    @property
     def exclusive_names(self) -> tuple[str, ...]:
         """The names that its state would have if its owner were repartitioned differently. Such a state needs a rebuild."""
         return ()

@@ -17,6 +17,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.ticks import Ticker
 from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
+from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.sink import WatchedSink, build_sink
 from fluvial.run.ticker import live_topics, new_ticker
 from fluvial.run.worker import building_worker
@@ -52,6 +53,14 @@ async def run_together(
     Raises:
         FluvialError: one of them failed.
     """
+    await run_without_overtaken(
+        settings, catalog, lambda remaining: _run_together(remaining, catalog, from_available, started)
+    )
+
+
+async def _run_together(
+    settings: Settings, catalog: Catalog, from_available: AcceptedGaps | None, started: Callable[[], object]
+) -> None:
     async with (
         open_copiers(settings, catalog, from_available) as copiers,
         _worker_and_sink(settings, catalog, from_available) as (worker, sink),
@@ -76,8 +85,20 @@ async def run_until_caught_up(
     `run_together`. Return False if a signal stopped the run before that.
 
     Raises:
+        MissingOffsetsError: Kafka has deleted records that some views or pipelines need. The others have caught up.
         FluvialError: one of them failed.
     """
+    has_caught_up, error = await run_without_overtaken(
+        settings, catalog, lambda remaining: _run_bounded(remaining, catalog, report, from_available)
+    )
+    if has_caught_up and error is not None:
+        raise error
+    return has_caught_up
+
+
+async def _run_bounded(
+    settings: Settings, catalog: Catalog, report: ReportProgress, from_available: AcceptedGaps | None
+) -> bool:
     plans = catalog.plans(settings.worker.pipelines)
     progress = GroupProgress(settings.kafka)
     report(ProgressStep("worker", "starting; without `fluvial compile`, the first start takes up to a minute"))

@@ -12,6 +12,7 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.correct.rebuild.services import require_deployed
+from fluvial.correct.rebuild.steps import plan_steps
 from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
 from fluvial.diagnostics.logs import set_up_logging
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
@@ -25,10 +26,12 @@ from fluvial.provision.retention import raise_retentions
 from fluvial.provision.topics import required_retentions
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.memory import reuse_batch_memory
+from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.repair import DeferredLog
 from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders
+from fluvial.stream_apps.first_offsets import settle_first_offsets
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
 from fluvial.stream_apps.placement import key_fields
@@ -58,6 +61,10 @@ async def run_worker(settings: Settings, catalog: Catalog, from_available: Accep
     Raises:
         FluvialError: the worker could not start, or failed.
     """
+    await run_without_overtaken(settings, catalog, lambda remaining: _run_worker(remaining, catalog, from_available))
+
+
+async def _run_worker(settings: Settings, catalog: Catalog, from_available: AcceptedGaps) -> None:
     async with traced(settings.traces, "worker") as tracing:
         with Registry(settings.registry) as registry:
             worker = build_worker(settings, catalog, registry, from_available, traces=tracing)
@@ -109,6 +116,9 @@ def building_worker(
         generation = settings.worker.generation
         erased = read_erased(settings.kafka, plans, below_generation=generation) if generation else NOTHING_ERASED
         deployment = read_deployment(settings)
+        # Only their oldest windows lack deleted events. A new view needs the consent that `fluvial apply` records.
+        pipeline_steps = plan_steps(catalog.select(settings.worker.pipelines))
+        first_offsets = settle_first_offsets(settings, plans, pipeline_steps, deployment)
         if generation > deployment.recorded_generation:
             warming_up.result()  # declarations that fail must not be recorded
             # Slow to import, and rarely needed.
@@ -117,6 +127,7 @@ def building_worker(
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
         factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
+        factory = replace(factory, first_offsets=first_offsets)
         services = WorkerServices(
             repair_log=DeferredLog(settings, catalog),
             alert_history=_alert_history(settings) if any(plan.alerts for plan in plans.values()) else None,

@@ -113,7 +113,8 @@ class GapPolicy:
 
     ``on_skipped`` is awaited for each accepted gap, before anything after it is read. ``hint`` returns the options for the
     others. ``rereads``: a log that ends too early can be accepted, too, and is read from its start, because processing a record
-    again changes nothing. ``restore`` describes how to recompute the results of deleted records.
+    again changes nothing. ``restore`` describes how to recompute the results of deleted records. ``readers`` returns
+    the views and pipelines that need the records of a gap, and ``can_skip`` whether they could do without them.
     """
 
     accepted: AcceptedGaps = field(default_factory=AcceptedGaps)
@@ -121,23 +122,27 @@ class GapPolicy:
     hint: Callable[[Sequence[Gap]], str] | None = None
     rereads: bool = False
     restore: str = ""
+    readers: Callable[[Gap], Iterable[str]] = lambda gap: ()
+    can_skip: Callable[[Gap], bool] = lambda gap: True
 
     def accepts(self, gap: Gap) -> bool:
         """Return whether the gap has been accepted."""
-        return (bool(gap.lost) or self.rereads) and self.accepted.accepts(gap)
+        return (bool(gap.lost) or self.rereads) and self.can_skip(gap) and self.accepted.accepts(gap)
 
     def error(self, gaps: Sequence[Gap]) -> "MissingOffsetsError":
         """Return the error that stops the app."""
         hint = self.hint(gaps) if self.hint else "accept the gap with batch_app(gaps=GapPolicy(…))"
-        return MissingOffsetsError(gaps, hint)
+        return MissingOffsetsError(gaps, hint, sorted({name for gap in gaps for name in self.readers(gap)}))
 
 
 class MissingOffsetsError(TransportError):
-    """The log lacks records that are to be read next: ``gaps``."""
+    """The log lacks records that are to be read next: ``gaps``. If it names ``readers``, only these need them."""
 
-    def __init__(self, gaps: Sequence[Gap], hint: str) -> None:
-        super().__init__("; ".join(map(str, gaps)), hint=hint)
+    def __init__(self, gaps: Sequence[Gap], hint: str, readers: Sequence[str] = ()) -> None:
+        subject = f"{', '.join(readers)} cannot continue: " if readers else ""
+        super().__init__(subject + "; ".join(map(str, gaps)), hint=hint)
         self.gaps = tuple(gaps)
+        self.readers = tuple(readers)
 
 
 async def start_offsets(
@@ -168,7 +173,8 @@ async def start_offsets(
             policy.accepted.settle(tp.topic, tp.partition)
         elif policy.accepts(gap):
             log.error("Continuing at offset %d, as requested: %s", first, gap)
-            positions[tp] = first
+            if not gap.lost:
+                positions[tp] = first
             if policy.on_skipped is not None:
                 await policy.on_skipped(gap)
         elif gap.lost:

@@ -258,6 +258,12 @@ class RepeatingWindowOperator(WindowOperator):
 
     running_repairs: WindowRepairs | None = None
 
+    def restore(self, arrays: Arrays) -> None:
+        """Restore its own state, or the one that the pipeline had when the follower was left out."""
+        super().restore(arrays)
+        if self.running_repairs is not None and (repairs := part_of(_REPAIRS, arrays)):
+            self.running_repairs.repeat_pending(repairs)
+
     def process(self, flow: Flow) -> None:
         """Process the next batch without publishing anything: the pipeline has already done that."""
         batch, _, changes = self._select(flow)

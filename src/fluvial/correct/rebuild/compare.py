@@ -74,6 +74,8 @@ def keeps_its_columns(
 def rekey_changes(rekey: PlannedRekey, deployed: Deployed) -> list[str]:
     """Return why the copies in a declared rekeyed topic no longer follow from its declaration."""
     rebuild = deployed.deployment.rebuilds.get(rekey.topic)
+    if rebuild is not None and rebuild.status == "removed":
+        return ["it is declared again"]
     is_changed = _copies_differ(rekey, deployed) or (rebuild is not None and rebuild.digest != digest_of(rekey))
     return [f"what is copied to {rekey.topic} has changed"] if is_changed else []
 
@@ -114,6 +116,7 @@ def removed_pipelines(declared: Collection[PlannedPipeline | PlannedView], deplo
     """Return the pipelines and views that have a state but are no longer declared."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
+    names.update(deployed.states_by_owner())
     names |= {name for name in rebuilds if "." not in name}
     names -= {one.name for one in declared}
     names -= {writer_of(one) for one in declared if isinstance(one, PlannedPipeline)}

@@ -2,13 +2,14 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from fluvial.correct.rebuild import ChangeError
 from fluvial.log.bounds import Log, read_logs
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, StoredCheckpoints, checkpoint_topic, read_topic
+from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
@@ -23,6 +24,7 @@ class StoredOperator(NamedTuple):
     raised_by: int
     fingerprint: str
     next_offset: int
+    is_left_out: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +64,23 @@ class Deployed:
         """Yield an operator's state in all checkpoints, also one that a rebuild has replaced."""
         for place, manifest in self.manifests.items():
             if (component := manifest.values["components"].get(operator)) is not None:
-                raised_by = component.get("generation", place.generation) - place.generation
-                yield StoredOperator(
-                    place.topic, place.partition, raised_by, component["fingerprint"], component["next_offset"]
-                )
+                yield _describe_component(place, component)
+
+    def states_by_owner(self) -> dict[str, list[StoredOperator]]:
+        """Return the states that workers would continue, by view, pipeline or rekeyed topic, whether declared or not."""
+        states: dict[str, list[StoredOperator]] = {}
+        for place, manifest in self.manifests.items():
+            for component in add_owners(manifest.values["components"]).values():
+                state = _describe_component(place, component)
+                if state.raised_by == self.deployment.raised_by(component["owner"]):
+                    states.setdefault(component["owner"], []).append(state)
+        return states
+
+    def left_out_owners(self) -> list[str]:
+        """Return those whose state a worker has only passed on."""
+        return sorted(
+            owner for owner, states in self.states_by_owner().items() if any(state.is_left_out for state in states)
+        )
 
     def current(self, operator: str, owner: str) -> list[StoredOperator]:
         """Return the states of an operator that workers would continue. ``owner`` is its pipeline or rekeyed topic."""
@@ -76,6 +91,17 @@ class Deployed:
         manifests = sorted(self.manifests.values(), key=lambda manifest: -manifest.values.get("revision", 0))
         descriptions = (manifest.values.get("declared", {}).get(pipeline) for manifest in manifests)
         return next(filter(None, descriptions), {})
+
+
+def _describe_component(place: StateId, component: Mapping[str, Any]) -> StoredOperator:
+    return StoredOperator(
+        place.topic,
+        place.partition,
+        component.get("generation", place.generation) - place.generation,
+        component["fingerprint"],
+        component["next_offset"],
+        component.get(IS_LEFT_OUT, False),
+    )
 
 
 def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:

@@ -88,7 +88,9 @@ class RebuildProgress:
                 p: at for p, at in enumerate(zip(firsts, log.end_offsets, strict=False)) if at[0] < at[1]
             }
         reached = {
-            state.partition: state.next_offset for state in deployed.current(operator, name) if state.topic == topic
+            state.partition: state.next_offset
+            for state in deployed.current(operator, name)
+            if state.topic == topic and not state.is_left_out
         }
         checkpoints = deployed.checkpoints_of(topic)
         done = 0

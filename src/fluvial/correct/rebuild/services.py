@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+from collections.abc import Collection
 
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.steps import plan_steps, with_dependents
@@ -74,9 +75,14 @@ def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployme
     reasons = left_out(settings, catalog, deployment)
     for name, reason in reasons.items():
         log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
-    if not reasons:
-        return settings
-    names = [one.name for one in catalog.select_results(settings.worker.pipelines) if one.name not in reasons]
+    return settings_without(settings, catalog, reasons) if reasons else settings
+
+
+def settings_without(settings: Settings, catalog: Catalog, owners: Collection[str]) -> Settings | None:
+    """Return settings without some views, pipelines or rekeyed topics, and what these feed; None if nothing remains."""
+    steps = plan_steps(catalog.select(settings.worker.pipelines))
+    excluded = {*owners, *(step.name for step in steps.values() if not set(owners).isdisjoint(step.upstream))}
+    names = [one.name for one in catalog.select_results(settings.worker.pipelines) if one.name not in excluded]
     worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
     return settings.model_copy(update={"worker": worker}) if names else None
 

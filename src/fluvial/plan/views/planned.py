@@ -161,5 +161,10 @@ class ViewStep(Step):
         return self.view.name
 
     @property
+    def can_skip_records(self) -> bool:
+        # Shuffled records are differences. Without one of them, rows stay that follow from no input.
+        return self.place != SHUFFLE
+
+    @property
     def output_topics(self) -> tuple[str, ...]:
         return (self.view.result_topic, *([self.view.shuffle_topic] if SHUFFLE in self.view.topics else []))

@@ -72,6 +72,11 @@ class FormerPositions:
         self._former = np.concatenate([self._former, former])
         return entries
 
+    def repeat(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        """Add the positions of an earlier `state`, whose entries are pending again."""
+        earlier = load_table(arrays, "former_positions", lambda n: np.zeros(n, FORMER))
+        self._former = np.concatenate([earlier, self._former])
+
     def for_job(self) -> EnrichmentHistory:
         """Return the current and the former positions. Later batches do not change the result."""
         return EnrichmentHistory(self._enrichment.current, self._former)

@@ -150,6 +150,15 @@ class WindowRepairs(RepairQueue):
             entries["events"] = 0
             self._add(entries)
 
+    def repeat_pending(self, arrays: Mapping[str, NDArray[Any]]) -> None:
+        """Note the entries of an earlier `state` again, for an operator that has missed their corrections."""
+        entries = self._load_entries(arrays)
+        entries["events"] = 0
+        entries["is_due"] = 1
+        self._add(entries)
+        if self._former_positions is not None:
+            self._former_positions.repeat(arrays)
+
     def note_rows(self, columns: dict[str, Column]) -> Mask | None:
         """Make the entries due whose keys have new live rows. Return which of these rows a repair will replace."""
         if not self._has_waiting_entries and not len(self._taken):

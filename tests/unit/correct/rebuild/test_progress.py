@@ -12,7 +12,9 @@ from fluvial.transport.deployment import Rebuild
 
 def test_rebuild_waits_until_each_partition_has_published_its_dirty_rows_once(monkeypatch):
     log, deployed = SimpleNamespace(first_offsets=(0, 0), end_offsets=(10, 10)), Mock()
-    deployed.current.return_value = [SimpleNamespace(topic="iot.readings", partition=p, next_offset=12) for p in (0, 1)]
+    deployed.current.return_value = [
+        SimpleNamespace(topic="iot.readings", partition=p, is_left_out=False, next_offset=12) for p in (0, 1)
+    ]
     monkeypatch.setattr(progress, "partition_counts", lambda kafka, topics: dict.fromkeys(topics, 2))
     monkeypatch.setattr(progress, "read_logs", lambda settings, topics: dict.fromkeys(topics, log))
     monkeypatch.setattr(progress, "CheckpointFollower", Mock())

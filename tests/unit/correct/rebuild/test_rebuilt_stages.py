@@ -109,7 +109,7 @@ def test_windows_before_the_horizon_get_no_rows_and_no_alerts_but_later_history_
     stages = Stages(Declaration((FINE,), alerts=RULE))
     stage = stage_of(stages, fine=rebuild_from(12, 23, horizon=Horizon(11 * MINUTE, 15 * MINUTE)))
     log = readings(stages, [*range(12), 2, *range(12, 22)])
-    assert stage.required_offset == 12
+    assert stage.next_offset == 12
     output = stage.process(fetch(stage, log, 12))
     assert counts(stage, output) == [("fine", 15, 5, 1)]
     assert output.alerts == []

@@ -181,7 +181,7 @@ def test_damaged_segment_is_never_used(kafka, value):
     kafka.topics[SEGMENTS][newer.key] = newer._replace(value=value)
     assert Owner(kafka).content() == b"a"
     kafka.topics[SEGMENTS][older.key] = older._replace(value=value)
-    assert Owner(kafka).store.lost_segments == {HERE}
+    assert Owner(kafka).segments == {}
 
 
 def test_new_generation_deletes_the_segments_of_the_old_one(kafka):

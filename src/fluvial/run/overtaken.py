@@ -1,0 +1,37 @@
+"""Go on without the views and pipelines that retention has overtaken: Kafka has deleted records that they need."""
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from fluvial.correct.rebuild.services import settings_without
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.transport.gaps import MissingOffsetsError
+
+log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+
+async def run_without_overtaken(
+    settings: Settings, catalog: Catalog, service: Callable[[Settings], Awaitable[T]]
+) -> tuple[T, MissingOffsetsError | None]:
+    """Run a service with a worker. Whenever the worker lacks records, run it again without what needs them.
+
+    Return its result, and the first such error.
+
+    Raises:
+        MissingOffsetsError: nothing can go on.
+    """
+    first_error = None
+    while True:
+        try:
+            return await service(settings), first_error
+        except MissingOffsetsError as error:
+            remaining = settings_without(settings, catalog, error.readers) if error.readers else None
+            if remaining is None:
+                raise
+            log.error("Continuing with only %s: %s", remaining.worker.pipelines, error)
+            settings = remaining
+            # A copy, because the traceback would keep the state of the stopped worker.
+            first_error = first_error or MissingOffsetsError(error.gaps, error.hint or "", error.readers)
