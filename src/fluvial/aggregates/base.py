@@ -128,7 +128,7 @@ class Aggregate(metaclass=CheckedArguments):
     @property
     def is_built_in(self) -> bool:
         """Whether its class is one of fluvial's."""
-        return type(self).__module__.startswith("fluvial.aggregates.")
+        return is_built_in_class(type(self))
 
     def refuse(self, problem: str, hint: str = "correct its declaration") -> NoReturn:
         """Raise a `PipelineError` about this aggregate."""
@@ -317,3 +317,9 @@ def entry_of(entries: Any, key: int) -> Any:
     In compiled methods, the engine replaces this function.
     """
     return entries.setdefault(key, SimpleNamespace(key=key, value=0))
+
+
+def is_built_in_class(kind: type) -> bool:
+    """Return whether a class is defined in this package, wherever that is."""
+    package = Aggregate.__module__.rpartition(".")[0]
+    return kind.__module__.startswith(f"{package}.")

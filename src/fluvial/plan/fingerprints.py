@@ -10,6 +10,7 @@ from types import FunctionType
 from typing import Any
 
 from fluvial.aggregates import Aggregate
+from fluvial.aggregates.base import is_built_in_class
 from fluvial.aggregates.series import EXCHANGE_STATE, Increase
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
@@ -86,7 +87,7 @@ def _without_early_sessions(pipeline: Pipeline) -> Pipeline:
 
 def _own_code(kind: type[Aggregate]) -> dict[str, Any]:
     """Return what a user has written into the class of an aggregate; nothing for a built-in one."""
-    user_classes = [base for base in kind.__mro__[:-1] if not base.__module__.startswith("fluvial.aggregates.")]
+    user_classes = [base for base in kind.__mro__[:-1] if not is_built_in_class(base)]
     if not user_classes:
         return {}
     methods = {

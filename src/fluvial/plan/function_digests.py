@@ -21,6 +21,7 @@ from uuid import UUID
 import numpy as np
 
 from fluvial.errors import PipelineError
+from fluvial.plan.stored_paths import find_stored_module
 
 # Fields of syntax trees that change nothing.
 _SILENT = frozenset({"annotation", "kind", "type_comment"})
@@ -118,7 +119,8 @@ class ReleasedFunctionDescriber(FunctionDescriber):
 def qualified_name(value: Any) -> str:
     """Return the full name of a class or function, or of another object's class."""
     named = value if hasattr(value, "__qualname__") else type(value)
-    return f"{getattr(named, '__module__', '')}.{named.__qualname__}"
+    module = find_stored_module(str(getattr(named, "__module__", "")), named.__qualname__)
+    return f"{module}.{named.__qualname__}"
 
 
 def _content_of(value: Any, module: str) -> Any:
