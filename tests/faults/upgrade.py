@@ -17,8 +17,8 @@ from releases import other_release
 
 pytestmark = [pytest.mark.faults, pytest.mark.integration]
 
-# The last commits of versions 0.1 and 0.2.
-RELEASES = [os.environ["FROM"]] if os.environ.get("FROM") else ["2a48da6", "2e3831ee"]
+# The last commits of versions 0.1, 0.2 and 0.3.
+RELEASES = [os.environ["FROM"]] if os.environ.get("FROM") else ["2a48da6", "2e3831ee", "241407b9"]
 SIZE = Size(history=300, hours=30, seconds=4.0, kills=0, workers=2, partitions=2, converge_seconds=300.0)
 
 

@@ -24,7 +24,7 @@ from fluvial.stream_apps.operators.views.marks import ErasureMark
 from fluvial.transport.publisher import ProducerRecord
 from support.change_data import SHOP_SQL, SOURCE, read_recording
 from support.dataflows import random_records, use_tiny_thresholds
-from support.view_recordings import CHECKPOINT_TOPIC, PARTITIONS, RECORDINGS, ViewWorker, as_published
+from support.view_recordings import CHECKPOINT_TOPIC, PARTITIONS, RECORDINGS, ViewWorker, as_published, as_reader
 
 TABLES = """
 CREATE TABLE readings (meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, site VARCHAR, power DOUBLE, n INTEGER, tags VARCHAR[])
@@ -189,7 +189,7 @@ async def write_checkpoints(moment):
         return asyncio.gather()
 
     publisher = SimpleNamespace(publish_records=publish_records)
-    store = CheckpointStore(KafkaSettings(), CHECKPOINT_TOPIC, 1, lambda _spans: iter(()))
+    store = CheckpointStore(KafkaSettings(), CHECKPOINT_TOPIC, 1, as_reader(stored["checkpoints"]))
     for place, snapshot in stored.pop("snapshots").items():
         include_half_of_segments(snapshot["components"]["v"]["arrays"])
         await store.write(publisher, StateId(*place, 0), snapshot["components"]["v"]["next_offset"], snapshot)

@@ -55,12 +55,13 @@ def deploy(sql):
     return Deployment(Catalog([Declaration.from_sql(sql)]))
 
 
+def as_reader(pairs):
+    """Return a function that reads a topic of one partition, whose keys and values are in a list."""
+    return lambda _spans: (StoredRecord(0, offset, *pair) for offset, pair in enumerate(pairs))
+
+
 def load_snapshots(moment):
     """Return the checkpoints of a recorded moment, by topic and partition."""
-
-    def as_reader(pairs):
-        return lambda _spans: (StoredRecord(0, offset, *pair) for offset, pair in enumerate(pairs))
-
     store = CheckpointStore(
         KafkaSettings(),
         CHECKPOINT_TOPIC,

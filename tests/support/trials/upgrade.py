@@ -7,9 +7,14 @@ import time
 from contextlib import ExitStack
 from pathlib import Path
 
+from confluent_kafka import TopicPartition
+
+from fluvial.correct.rebuild.deployed import read_deployed
 from fluvial.declare.durations import HOUR_MS
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.transport.admin import admin_client
+from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupProgress
 from fluvial.verify.audit.ledger import read_ledger
 from support.all_tables import EXAMPLES, expected_tables
@@ -26,6 +31,15 @@ OLD_EVENTS = 2_000
 # The new version reaches the offset 65,536, where it forgets the old one's visits. Its session exceeds 16,384 events.
 OLD_PINGS = 63_000
 NEW_PINGS = 21_000
+# So many that the views have segments.
+OLD_RIDES = 10_000
+VIEWS = (
+    rides.VIEWS
+    + """
+CREATE MATERIALIZED VIEW revenue AS SELECT count(*) AS trips, count(DISTINCT rider) AS customers, sum(cents) AS cents FROM rides;
+"""
+)
+ADDED_VIEW = "CREATE MATERIALIZED VIEW sites AS SELECT site, count(*) AS readings FROM iot_readings GROUP BY ALL;"
 RULES_OF_0_1 = "\n".join(line for line in RULES.splitlines() if "hashtag_authors" not in line)
 
 
@@ -37,7 +51,11 @@ class UpgradeTrial(ConvergenceTrial):
     def __init__(self, size: Size, seed: int, settings: Settings, folder: Path, old_program: Path) -> None:
         super().__init__(size, seed, settings, folder)
         self._old_program = old_program
-        self._is_version_0_1 = " 0.1." in subprocess.check_output([old_program, "--version"], text=True)
+        version = subprocess.check_output([old_program, "--version"], text=True)
+        self._is_version_0_1 = " 0.1." in version
+        self._had_views = not self._is_version_0_1 and " 0.2." not in version
+        self._rides_file = self._write_declaration("rides.sql", rides.TABLES + (VIEWS if self._had_views else ""))
+        self._rides: rides.RideProducer
         self._old_log_lengths: dict[str, int] = {}
         self._visits_file = self._write_declaration("visits.py", visits.DECLARATION)
         self._pings: visits.VisitProducer
@@ -48,12 +66,11 @@ class UpgradeTrial(ConvergenceTrial):
         old_traffic = self._run_old_version(stack)
         self._end_phase("old version at work")
 
-        self._declare([*EXAMPLES, self._visits_file, self._write_declaration("rides.sql", rides.TABLES)])
+        self._declare([*EXAMPLES, self._visits_file, self._rides_file])
         if self._is_version_0_1:  # it has no `Topic`
             self._send_old_pings(self.settings)
-        ride_traffic = rides.RideProducer(self.settings, self.catalog, random.Random(self.rng.random()), 0.1)
-        stack.callback(ride_traffic.stopped.set)
-        ride_traffic.start()
+        if not self._had_views:
+            self._start_rides(stack, self.settings)
         for names in (["sink"], self.workers, ["ticker"]):
             for name in names:
                 self.stop(name)
@@ -69,10 +86,10 @@ class UpgradeTrial(ConvergenceTrial):
         self._pings.revisit(30)
         self._add_views()
 
-        ride_traffic.stop()
+        self._rides.stop()
         self._finish_sending(producer)
         events = {topic: [*old_traffic.sent.get(topic, ()), *sent] for topic, sent in producer.sent.items()}
-        events |= self._pings.sent | ride_traffic.sent
+        events |= self._pings.sent | self._rides.sent
         self._require_convergence(events, expected_tables(events) | visits.expected_visit_tables(events))
         self._require_equal_views(events)
         if not any(line.forgets_from for line in read_ledger(self.settings, self.catalog)):
@@ -85,12 +102,15 @@ class UpgradeTrial(ConvergenceTrial):
 
     def _add_views(self) -> None:
         """One of them reads a topic with the events of the old version's time."""
-        self._write_declaration("rides.sql", rides.TABLES + rides.VIEWS)
+        self._write_declaration("rides.sql", rides.TABLES + VIEWS + ADDED_VIEW)
         self.processes.add("apply", (FLUVIAL, "apply", "--yes"), self.commands.environment)
         self.processes.by_name["apply"].finishes = True
         self.processes.start("apply")
         if not self.wait_for_exit("apply", self.size.converge_seconds):
             self.add_violation(f"I6: `fluvial apply` has not finished: {self.processes.last_log_lines('apply')}")
+        rebuilt = read_deployment(self.settings).rebuilds.keys() & {view.name for view in self.catalog.views}
+        if rebuilt:
+            self.add_violation(f"views of the old version were rebuilt: {sorted(rebuilt)}")
         self._end_phase("views added")
 
     def _run_old_version(self, stack: ExitStack) -> PlainProducer:
@@ -98,6 +118,8 @@ class UpgradeTrial(ConvergenceTrial):
         rules = self.folder / "rules.py"
         rules.write_text(RULES_OF_0_1 if self._is_version_0_1 else RULES)
         files = str(rules) if self._is_version_0_1 else f"{rules},{self._visits_file}"
+        if self._had_views:
+            files += f",{self._rides_file}"
         # The old version does not know the setting of bulk loads.
         settings = configured(self.settings, worker={"declarations": files}, cassandra={"bulk_load": False})
         # Importing this version has told numba where its own kernels are.
@@ -108,6 +130,8 @@ class UpgradeTrial(ConvergenceTrial):
         )
         if not self._is_version_0_1:
             self._send_old_pings(settings)
+        if self._had_views:
+            self._start_rides(stack, settings)
         producer.send_past(OLD_EVENTS, self.size.hours)
         stack.callback(producer.stopped.set)
         producer.start()
@@ -130,7 +154,39 @@ class UpgradeTrial(ConvergenceTrial):
             return committed >= sum(map(len, self._pings.sent.values()))
 
         assert self._is_version_0_1 or self.wait_until(has_read_pings, START_SECONDS)
+        if self._had_views:
+            self._delete_processed_rides(settings)
         return producer
+
+    def _start_rides(self, stack: ExitStack, settings: Settings) -> None:
+        self._rides = rides.RideProducer(settings, load_catalog(settings), random.Random(self.rng.random()), 0.1)
+        now_ms = int(time.time() * 1000)
+        for time_ms in range(now_ms - HOUR_MS, now_ms, HOUR_MS // OLD_RIDES):
+            self._rides.advance(time_ms)
+        stack.callback(self._rides.stopped.set)
+        self._rides.start()
+
+    def _delete_processed_rides(self, settings: Settings) -> None:
+        """Do what retention does to tables and shuffles, so that only the old version's checkpoints have the history."""
+        tables = [settings.kafka.topic(name) for name in (rides.RIDES, rides.RIDERS)]
+        topics = [*tables, *(view.shuffle_topic for view in load_catalog(settings).views)]
+
+        def list_checkpointed() -> list[TopicPartition]:
+            return [
+                TopicPartition(place.topic, place.partition, manifest.next_offset)
+                for place, manifest in read_deployed(settings, topics).manifests.items()
+                if place.topic in topics and manifest.next_offset
+            ]
+
+        def has_stored_history() -> bool:
+            positions = list_checkpointed()
+            ride_count = sum(position.offset for position in positions if position.topic == tables[0])
+            return ride_count >= OLD_RIDES and {position.topic for position in positions} == set(topics)
+
+        assert self.wait_until(has_stored_history, self.size.converge_seconds)
+        admin = admin_client(settings.kafka)
+        for deletion in admin.delete_records(list_checkpointed()).values():
+            assert deletion.result(START_SECONDS).low_watermark > 0
 
     def _require_continued_checkpoints(self) -> None:
         """The tables would also be right if the new workers started again from the first record."""
