@@ -430,6 +430,7 @@ class PartitionStage:
 
     def _restore_operator(self, operator: Operator, stored: Mapping[str, Any]) -> None:
         if not operator.fingerprint.matches(stored["fingerprint"]):
+            operator.check_libraries(stored["fingerprint"])
             # Its rows would have other values, but the write timestamps of the existing ones.
             kind, _, name = operator.name.rpartition(":")
             what = {"alert": f"alert rule {name!r}", "rekey": f"what is copied to {name}"}.get(kind, name)

@@ -225,6 +225,10 @@ class Operator(ABC):
         """
         return {}
 
+    def check_libraries(self, stored_digest: str) -> None:
+        """Raise a `CheckpointError` if a stored fingerprint differs because another version of a library is installed."""
+        return
+
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned, in this release or an earlier one. Copy the arrays that will change."""
         return

@@ -32,3 +32,7 @@ def test_only_the_tested_minor_version_is_allowed(package: str) -> None:
 
 def test_python_has_an_upper_bound() -> None:
     assert "3.99" not in SpecifierSet(PROJECT["requires-python"])
+
+
+def test_only_the_tested_duckdb_is_allowed() -> None:
+    assert f"duckdb=={version('duckdb')}" in PROJECT["dependencies"]

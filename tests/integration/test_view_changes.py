@@ -7,6 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 
+import duckdb
 import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
@@ -116,6 +117,33 @@ def test_a_view_that_an_earlier_version_has_planned_is_rebuilt(cluster_settings,
         assert "after an upgrade" in shop.plan()["items"]["reasons"][0]
         shop.run("apply", "--yes")
         assert shop.rows("items") == [("rum", 18), ("tea", 5), (None, 8)]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("shop", [sql_of(items=ITEMS, days=DAYS)], indirect=True, ids=["two views"])
+def test_another_duckdb_neither_continues_nor_discards_views(shop, monkeypatch):
+    shop.expire("sales")
+    shop.sell([("b", "rum", 16)])
+    remedy = f"duckdb=={duckdb.__version__}"
+    with monkeypatch.context() as other_installation:
+        other_installation.setattr(duckdb, "__version__", "2.0.99")
+        assert remedy in shop.run("run", "--until-caught-up", code=1)
+        assert [remedy in change["reasons"][0] for change in shop.plan().values()] == [True, True]
+        assert "--incomplete" in shop.run("apply", "--yes", code=1)
+    assert shop.plan() == {}
+    shop.views.catch_up()
+    assert shop.views.differences() == {}
+
+
+@pytest.mark.extended
+def test_apply_rebuilds_views_for_another_duckdb(shop, monkeypatch):
+    monkeypatch.setattr(duckdb, "__version__", "2.0.98")
+    shop.sell([("b", "rum", 16)])
+    assert "2.0.98 is installed" in shop.run("apply", "--yes")
+    assert shop.plan() == {}
+    assert shop.views.differences() == {}
+    monkeypatch.setattr(duckdb, "__version__", "2.0.99")
+    assert "duckdb==2.0.98" in shop.run("run", "--until-caught-up", code=1)
 
 
 @pytest.mark.extended

@@ -19,6 +19,7 @@ from fluvial.engine.layout import EVENT, FILTERED
 from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.windows import StageBatch
 from fluvial.plan.fingerprints import Fingerprint
+from fluvial.plan.views.duckdb_version import require_same_duckdb
 from fluvial.plan.views.nodes import SHUFFLE, Exchange
 from fluvial.plan.views.planned import ViewStep
 from fluvial.stream_apps.operators.protocol import (
@@ -317,6 +318,9 @@ class ViewOperator(Operator):
             **with_prefix("nodes", self.dataflow.state()),
             **with_prefix("input", (self._receiver if self._table is None else self._table.store).state()),
         }
+
+    def check_libraries(self, stored_digest: str) -> None:
+        require_same_duckdb(self.name, stored_digest, self.view.digest)
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""

@@ -13,6 +13,7 @@ import pytest
 
 from fluvial.declare.pipelines import Declaration
 from fluvial.engine.flush import Flush, FlushReason
+from fluvial.errors import CheckpointError
 from fluvial.plan.views.nodes import Access
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
@@ -123,6 +124,17 @@ def test_expensive_view_is_refreshed_less_often(monkeypatch):
         sales.send([second])
         refreshed += sales.refresh(second)
     assert (refreshed.count("rises"), refreshed.count("typical")) == (7, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("before", "after"), [("2.0.1", "2.0.2"), ("2.0.2", "2.0.1"), ("2.0.2", "2.0.3")])
+def test_state_is_only_continued_by_its_version_of_duckdb(before, after, monkeypatch):
+    monkeypatch.setattr("duckdb.__version__", before)
+    snapshot = Sales().stage.state()
+    assert Sales().stage.restore(snapshot) == []
+    monkeypatch.setattr("duckdb.__version__", after)
+    with pytest.raises(CheckpointError, match=f"DuckDB {before}, but {after} is installed.*duckdb=={before}"):
+        Sales().stage.restore(snapshot)
 
 
 def store_checkpoint(name):

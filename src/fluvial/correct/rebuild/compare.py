@@ -14,6 +14,7 @@ from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fin
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import reader_of
+from fluvial.plan.views.duckdb_version import describe_duckdb_change
 from fluvial.plan.views.planned import PlannedView
 from fluvial.transport.deployment import Rebuild
 
@@ -49,6 +50,9 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
     reasons = []
     if digests - {view.digest}:
         reasons = ["it replaces a pipeline"] if "window" in stored else describe_changes(stored, describe_view(view))
+    duckdb_changes = {change for digest in digests if (change := describe_duckdb_change(digest, view.digest))}
+    if duckdb_changes:
+        reasons = sorted(duckdb_changes) + [reason for reason in reasons if reason != _UNDESCRIBED]
     if stored and reasons == [_UNDESCRIBED]:
         reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
     return reasons + list(_rebuild_failures(view, deployed))

@@ -11,6 +11,7 @@ from fluvial.plan.descriptions import declaration_digest
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.plan.views.duckdb_version import require_same_duckdb
 from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
@@ -36,6 +37,7 @@ def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord)
 
     Raises:
         ChangeError: a declaration is neither the deployed one nor an earlier one.
+        CheckpointError: a view is deployed with another version of DuckDB.
     """
     if deployment.worker_generation > deployment.recorded_generation or not deployment.rebuilds:
         return {}  # everything is computed anew, or checkpoints decide
@@ -123,6 +125,8 @@ def _mismatch(
     rules = {rule.name: rule_fingerprint(rule).digest for rule in catalog.alerts if rule.pipeline == name}
     if isinstance(declared, PlannedView):
         digest = declared.digest
+        if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:
+            require_same_duckdb(name, rebuild.digest, digest)
     else:
         digest = declaration_digest(declared) if isinstance(declared, PlannedPipeline) else digest_of(declared)
     differing = {own for rule, own in rules.items() if rebuild.rules.get(rule, own) != own} | {digest} - {

@@ -9,6 +9,7 @@ from fluvial.columnar.view_layout import ViewLayout
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.plan.steps import Step
 from fluvial.plan.views.digests import digest_plan
+from fluvial.plan.views.duckdb_version import add_duckdb_version
 from fluvial.plan.views.nodes import SHUFFLE, Exchange, Fold, Node, Recompute, Scan
 from fluvial.plan.views.results import derive_layout
 from fluvial.plan.views.table_schemas import origin_columns
@@ -131,7 +132,7 @@ class PlannedView:
 
     @cached_property
     def digest(self) -> str:
-        """A digest of the plan. Formatting, comments and columns of tables that it does not read have no influence."""
+        """A digest of the plan and of DuckDB's version. Formatting, comments and unread columns of tables have no influence."""
         tables = [
             (t.name, t.key, t.time, t.identity, t.primary_key, t.version or origin_columns(t), t.deleted)
             for t in self.tables.values()
@@ -145,7 +146,7 @@ class PlannedView:
         edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
         plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
-        return digest_plan(parts, self.types)
+        return add_duckdb_version(digest_plan(parts, self.types))
 
 
 @dataclass(frozen=True)
