@@ -1,6 +1,7 @@
 """The worker: a Faust app that fetches record batches, processes them, publishes the output and acknowledges them.
 
-`Worker._agent`, `_handle` and `_finish` are that path. `assignment` restores partitions, and `tasks` has what the timers do.
+`Worker._agent`, `_handle` and `_finish` are that path. `assignment` restores partitions, `hand_over` gives them up, and
+`extensions` add the background work of views and pipelines.
 """
 
 import asyncio
@@ -11,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from faust.types import TP
 
@@ -21,71 +22,50 @@ from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.plan.steps import Step
-from fluvial.plan.views.planned import ViewStep
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission
 from fluvial.stream_apps.assignment import Assignment
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
+from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.gap_hint import GapAdvisor
 from fluvial.stream_apps.hand_over import HandOver, PartitionDroppedError
-from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
-from fluvial.stream_apps.operators.alerts.corrections.service import AlertCorrector
-from fluvial.stream_apps.operators.join.pacing import PACING_SECONDS, JoinPacer
 from fluvial.stream_apps.operators.protocol import StageOutput, ignore_progress
-from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
-from fluvial.stream_apps.repair.corrections import CorrectionEncoder
-from fluvial.stream_apps.repair.protocol import Correction
-from fluvial.stream_apps.repair.service import RepairHost, RepairLog, RepairService
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.catch_up import CatchUpReader
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
-from fluvial.stream_apps.tasks.closing_ticks import SILENCE_SEARCHES, TickPublisher
-from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
-from fluvial.stream_apps.tasks.lookup_marks import POLL_SECONDS as LOOKUP_SECONDS
-from fluvial.stream_apps.tasks.lookup_marks import LookupMarker
-from fluvial.stream_apps.tasks.split_watch import FindSplitKeys, SplitWatch
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
-from fluvial.transport.app import BatchApp, BatchTopic, FetchOptions
+from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.erased import ErasedOffsets, without_erased
 from fluvial.transport.fetch import FetchedBatch
-from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS
 from fluvial.transport.gaps import AcceptedGaps, Gap, GapPolicy, StartPosition
 from fluvial.transport.joined_batches import join_batches
 from fluvial.transport.lag import GroupMetrics
 from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS, Delivery, Publisher, traceparents
-from fluvial.transport.triggers import Trigger
 
 log = logging.getLogger(__name__)
 # `PartitionStage.process` or `PartitionStage.catch_up`.
 _Process = Callable[[RecordColumns, int], StageOutput]
+_Extension = TypeVar("_Extension", bound=WorkerExtension)
 
 # The batches that wait for their admission.
 BUFFERED_BATCHES = 2
 # librdkafka sends a request per partition. With many partitions, rows wait longer, so that requests are not tiny.
 LINGER_MS_PER_PARTITION = 3
 MAX_LINGER_MS = 200
-# At the end of a bounded run, each repartition of a view waits for the records of the one before.
-BOUNDED_VIEW_LINGER_MS = 5
-# A view may publish a row for each event. So many keep requests full; further ones wait as columns, which take less memory.
-VIEW_RECORDS_IN_FLIGHT_PER_PARTITION = 8_000
 # Smaller fetches cost more CPU time. While a batch is processed, its columns take about twenty times its fetched size.
 FETCH_BYTES = 2 << 20
-# A change of a view waits for two fetches in each of its topics: that of the record, and that of the mark.
-LONGEST_VIEW_WAIT_MS = 200
 REGISTRY_RETRY_SECONDS = 5.0
 # A batch is long after this part of `worker.stall_seconds`. Short ones must not hide that another partition is stalled.
 LONG_BATCH_SHARE = 0.1
 # How often dirty rows are flushed; in a backlog, later records replace most of them within moments.
 FLUSH_SECONDS = 1.0
 BACKLOG_FLUSH_SECONDS = 60.0
-# The same for views, while the process has CPU time to spare. A change waits for a flush in each of the view's topics.
-VIEW_FLUSH_SECONDS = 0.1
 # A batch whose records have arrived over more than this time shows that the worker is behind, for twice as long.
 BEHIND_SECONDS = 1.0
 
@@ -105,22 +85,18 @@ class _BatchOutput:
 
 @dataclass(frozen=True, slots=True)
 class WorkerServices:
-    """What a worker reads apart from its partitions.
+    """What a worker uses apart from its partitions.
 
     Attributes:
-        repair_log: without it, late events stay pending.
-        alert_history: without it, requests to correct alerts stay pending.
+        extensions: each is called once, with the new worker.
         guard: stops the worker if a topic is recreated or gets more partitions.
         check_stores: see `Assignment`.
-        find_split_keys: is called if there are misplaced events.
         erased: the records to ignore.
     """
 
-    repair_log: RepairLog | None = None
-    alert_history: AlertHistory | None = None
+    extensions: Sequence[Callable[["Worker"], WorkerExtension]] = ()
     guard: TopicGuard | None = None
     check_stores: Callable[[], None] | None = None
-    find_split_keys: FindSplitKeys = list
     erased: ErasedOffsets = field(default_factory=dict)
 
 
@@ -143,14 +119,15 @@ class Worker:
         plans = factory.plans
         partitions = factory.partitions
         self._kafka = kafka
+        self.factory = factory
         self._guard = services.guard
         self._settings = settings
-        self._writers = writers
+        self.writers = writers
         self._traces = traces
         self._erased = services.erased
         self.deployment = factory.deployment
         self._partitions = partitions
-        self._clients = clients
+        self.clients = clients
         checkpoints = kafka.topic(checkpoint_topic(settings.group))
         store = CheckpointStore(
             kafka,
@@ -162,9 +139,11 @@ class Worker:
             read_segments=clients.read_segments,
         )
         self._states: dict[TP, PartitionState] = {}
-        self._linger_ms = min(max(LINGER_MS, LINGER_MS_PER_PARTITION * max(partitions.values())), MAX_LINGER_MS)
+        #: The options of the publisher, which extensions may change before the start.
+        self.max_in_flight = MAX_IN_FLIGHT_RECORDS
+        self.linger_ms = min(max(LINGER_MS, LINGER_MS_PER_PARTITION * max(partitions.values())), MAX_LINGER_MS)
         self._publisher: Publisher | None = None
-        self._checkpoint_publisher: Publisher | None = None
+        self._side_publisher: Publisher | None = None
         self._behind_until = 0.0
         #: False in a bounded run: it has no timed flushes and no ticks, so that its output follows from the log alone.
         self.is_live = True
@@ -191,28 +170,8 @@ class Worker:
             fetch_bytes=FETCH_BYTES,
             buffered_batches=BUFFERED_BATCHES,
         )
-        self._has_views = any(plan.views for plan in plans.values())
-        if self._has_views:
-            self.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_VIEW_WAIT_MS)
-        self._cpu_budget = CpuBudget(clients.clock, clients.process_clock)
-        self._view_flush = Trigger(self._flush_views_early, VIEW_FLUSH_SECONDS)
-        self._pacer = JoinPacer(clients.clock)
-        self._catch_up = CatchUpReader(
-            self.app, kafka, self._catch_up_batch, lambda: self._pacer.waiting_in_catch_up, gaps
-        )
-        host = RepairHost(
-            partitions=lambda: list(self._states.values()),
-            encoder=lambda stage: CorrectionEncoder(stage.plan, writers, partitions, self.deployment, self.is_live),
-            publish=self._publish_and_wait,
-            settled=self._note_repair,
-            fail_stop=self.app.fail_stop,
-            clock=clients.clock,
-            is_live=lambda: self.is_live,
-        )
-        self._repairs = None if services.repair_log is None else RepairService(host, services.repair_log)
-        self._is_repairing = False
-        self.split_watch = SplitWatch(self._has_misplaced_events, services.find_split_keys)
-        self.metrics = WorkerMetrics(split_keys=self.split_watch.collect)
+        self._catch_up = CatchUpReader(self.app, kafka, self._catch_up_batch, self._list_waiting_in_catch_up, gaps)
+        self.metrics = WorkerMetrics()
         self.group_metrics = GroupMetrics(self.app)
         self._checkpoints = CheckpointWriter(
             app=self.app,
@@ -220,7 +179,7 @@ class Worker:
             generation=settings.generation,
             states=self._states.values,
             partitions=partitions,
-            publisher=self._ensure_checkpoint_publisher,
+            publisher=self.ensure_side_publisher,
             metrics=self.metrics,
             clients=clients,
         )
@@ -231,16 +190,12 @@ class Worker:
         self.assignment = Assignment(
             self._states, self.app, kafka, factory, self._checkpoints, self.metrics, services.check_stores
         )
-        # Failures of ticks, marks and corrections only postpone these, so they must not stop the publisher of the results.
-        side_publisher = self._ensure_checkpoint_publisher
-        self._ticks = TickPublisher(int(settings.silence_seconds * 1000), side_publisher, clients.clock)
-        self.lookup_marker = LookupMarker(factory.lookups, lambda: self.stages.values(), side_publisher)
-        self._start_timers(factory)
-        self._alert_corrector: AlertCorrector | None = None
-        if services.alert_history is not None and any(plan.alerts for plan in plans.values()):
-            self._alert_corrector = AlertCorrector(
-                self.app, services.alert_history, self._states.values, side_publisher
-            )
+        self._start_timers()
+        self._extensions = [extend(self) for extend in services.extensions]
+
+    def extension(self, kind: type[_Extension]) -> _Extension:
+        """Return the extension of a class."""
+        return next(extension for extension in self._extensions if isinstance(extension, kind))
 
     # --- the path of a batch
 
@@ -278,9 +233,9 @@ class Worker:
                 failpoints.hit("worker.between-fold-and-publish")
                 deliveries = await publish_output(output.records, await self._ensure_publisher(), output.span)
                 start_task(self._finish(batch, output, deliveries), state.unfinished)
-                self._wake_corrections(state.stage)
-                if _has_live_dirty_views(state.stage):
-                    self._view_flush.fire()
+                self._wake_extensions(state.stage)
+                for extension in self._extensions:
+                    extension.on_batch(state.stage)
         except BaseException as e:  # noqa: BLE001 — raises it again, or stops the worker
             await self._give_up(state, join_batches(batches), e)
 
@@ -338,7 +293,7 @@ class Worker:
         since = time.perf_counter()
         records = without_erased(batch.columns(), self._erased)
         span = self._start_span(batch, records) if self._traces.on else None
-        stage.report_progress = partial(self._note_progress, stage, self._clients.clock())
+        stage.report_progress = partial(self._note_progress, stage, self.clients.clock())
         try:
             out = process(records, batch.log_end)
             output = self._encode(stage, out)
@@ -350,7 +305,7 @@ class Worker:
         if len(records):
             self.metrics.batch(stage, out, time.perf_counter() - since)
             if records.timestamp[-1] - records.timestamp[0] > 1000 * BEHIND_SECONDS:
-                self._behind_until = self._clients.clock() + 2 * BEHIND_SECONDS
+                self._behind_until = self.clients.clock() + 2 * BEHIND_SECONDS
             if batch.next_offset >= stage.live_offset:
                 self.group_metrics.handled(batch.topic, batch.partition, int(records.timestamp[-1]))
         return _BatchOutput(output, span, _has_final_rows(out))
@@ -360,12 +315,12 @@ class Worker:
         state = self._states.get(TP(stage.plan.topic, stage.partition))
         if state is None or state.stage is not stage or self.app.failure is not None:
             raise PartitionDroppedError
-        if self._clients.clock() - began_at > LONG_BATCH_SHARE * self._settings.stall_seconds:
+        if self.clients.clock() - began_at > LONG_BATCH_SHARE * self._settings.stall_seconds:
             self._hand_over.progress += 1
             self.app.advancing_topics.update(self._partitions)  # the batches of all topics may wait for this thread
 
     def _encode(self, stage: PartitionStage, output: StageOutput) -> list[EncodedColumns | EncodedRecords]:
-        return encode_output(output, stage.plan, self._writers, self._partitions)
+        return encode_output(output, stage.plan, self.writers, self._partitions)
 
     def _start_span(self, batch: FetchedBatch, records: RecordColumns) -> TraceSpan | None:
         return self._traces.processing(
@@ -377,86 +332,61 @@ class Worker:
             traceparents(records),
         )
 
-    async def _publish_and_wait(self, output: list[EncodedColumns | EncodedRecords]) -> None:
+    async def publish_and_wait(self, output: list[EncodedColumns | EncodedRecords]) -> None:
+        """Publish results, and return when Kafka has acknowledged them."""
         await wait_for_deliveries(await publish_output(output, await self._ensure_publisher()))
 
     # --- timers
 
-    def _start_timers(self, factory: StageFactory) -> None:
-        settings = factory.settings
-        plans = factory.plans.values()
-        self.app.timer(settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
-        self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self._visit_partitions, self._flush_if_due))
-        if any(plan.views for plan in plans):
-            self.app.task(self._view_flush.serve)
-        if settings.silence_seconds and any(is_closed_by_ticks(plan, p) for plan in plans for p in plan.pipelines):
-            close_silent_keys = partial(self._visit_partitions, self._ticks.close_silent_keys)
-            self.app.timer(settings.silence_seconds / SILENCE_SEARCHES, name="fluvial.silent-keys")(close_silent_keys)
-        if any(plan.join for plan in plans):
-            self.app.timer(PACING_SECONDS, name="fluvial.joins")(self._pace_joins)
-        if factory.lookups.tables:
-            self.app.timer(LOOKUP_SECONDS, name="fluvial.lookups")(self._mark_new_versions)
+    def _start_timers(self) -> None:
+        self.app.timer(self._settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
+        self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self.visit_partitions, self.flush_if_due))
         if self._guard is not None:
             self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, self._guard.check))
-        if factory.key_fields:
-            self.app.timer(settings.checkpoint_seconds, name="fluvial.split-keys")(self.split_watch.check_if_due)
 
     @property
     def _is_flowing(self) -> bool:
         return bool(self.app.flow_control.is_active())
 
     @property
-    def _is_following(self) -> bool:
+    def is_following(self) -> bool:
         """Whether the worker reads live records, and is neither rebalancing nor stopping."""
         return self.is_live and self._is_flowing
 
-    async def _visit_partitions(self, visit: Callable[[PartitionState], Awaitable[None]]) -> None:
-        for state in list(self._states.values()):
-            if self._is_following:
-                await asyncio.wait([self._start_visit(state, visit)])
+    async def visit_partitions(self, visit: Callable[[PartitionState], Awaitable[None]]) -> None:
+        """Call a function with one partition after the other, as long as the worker `is_following`."""
+        for state in self.list_states():
+            if self.is_following:
+                await asyncio.wait([self.start_visit(state, visit)])
 
-    def _start_visit(
+    def start_visit(
         self, state: PartitionState, visit: Callable[[PartitionState], Awaitable[None]]
     ) -> asyncio.Task[None]:
+        """Start work on a partition, for which a hand-over waits. An error stops the worker."""
         # In a task of its own: cancelling a timer must not release the lock while a thread uses the stage.
         return start_task(self._stop_on_error(partial(visit, state)), state.working)
 
-    async def _flush_views_early(self) -> None:
-        states = [state for state in self._states.values() if _has_live_dirty_views(state.stage)]
-        if not states or not self._is_following:
-            return
-        self._view_flush.fire()  # until they are clean: an expensive view lets some flushes pass
-        if self._cpu_budget.has_spare_time():
-            await asyncio.wait(
-                [self._start_visit(state, partial(self._flush_if_due, kind=ViewStep)) for state in states]
-            )
-
-    async def _flush_if_due(self, state: PartitionState, kind: type[Step] | None = None) -> None:
+    async def flush_if_due(self, state: PartitionState, kind: type[Step] | None = None) -> None:
+        """Publish the dirty rows of all steps, or those of one class."""
         stage = state.stage
-        if stage.is_backlog and self._clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
+        if stage.is_backlog and self.clients.clock() < state.flushed_at + BACKLOG_FLUSH_SECONDS:
             return
         async with state.lock:
             if state.broken or self.app.failure is not None:
                 return
-            now = state.flushed_at = self._clients.clock()
-            request = Flush(FlushReason.TIMER, now, self._clients.is_simulated)
+            now = state.flushed_at = self.clients.clock()
+            request = Flush(FlushReason.TIMER, now, self.clients.is_simulated)
             output = await self._in_thread(lambda: self._encode(stage, stage.flush(request, kind)))
             if deliveries := await publish_output(output, await self._ensure_publisher()):
                 start_task(self._stop_on_error(partial(wait_for_deliveries, deliveries)), state.unfinished)
-            self._wake_corrections(stage)
+            self._wake_extensions(stage)
 
-    def _wake_corrections(self, stage: PartitionStage) -> None:
-        for service in (self._repairs, self._alert_corrector):
-            if service is not None:
-                service.wake_for(stage)
+    def _wake_extensions(self, stage: PartitionStage) -> None:
+        for extension in self._extensions:
+            extension.wake_for(stage)
 
-    async def _pace_joins(self) -> None:
-        if self.app.flow_control.is_active():
-            self._pacer.pace(self.stages, self.app.consumer)
-
-    async def _mark_new_versions(self) -> None:
-        if self._is_following:
-            await self.lookup_marker.try_marking()
+    def _list_waiting_in_catch_up(self) -> set[TP]:
+        return {tp for extension in self._extensions for tp in extension.waiting_in_catch_up}
 
     async def _stop_on_error(self, work: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -469,11 +399,12 @@ class Worker:
     def prepare_bounded_run(self) -> None:
         """Turn `is_live` off, before the start."""
         self.is_live = False
-        if self._has_views:  # nothing else happens while their marks are on their way
-            self.app.fetch_options = FetchOptions(
-                FETCH_BYTES, min_bytes=1, wait_ms=BACKLOG_WAIT_MS, longest_wait_ms=BACKLOG_WAIT_MS
-            )
-            self._linger_ms = BOUNDED_VIEW_LINGER_MS
+        for extension in self._extensions:
+            extension.prepare_bounded_run()
+
+    def list_states(self) -> list[PartitionState]:
+        """Return the assigned partitions."""
+        return list(self._states.values())
 
     @property
     def stages(self) -> dict[TP, PartitionStage]:
@@ -483,54 +414,26 @@ class Worker:
     @property
     def is_behind(self) -> bool:
         """Whether records have recently waited for the worker, even if too few for a backlog."""
-        return self._clients.clock() < self._behind_until
+        return self.clients.clock() < self._behind_until
 
     async def finish(self) -> None:
         """Return when Kafka has acknowledged the output of everything that was processed so far."""
-        for state in list(self._states.values()):
+        for state in self.list_states():
             await wait_for_tasks(state)
-
-    @property
-    def repair_jobs(self) -> int:
-        """How many jobs the repair has finished."""
-        return 0 if self._repairs is None else self._repairs.jobs
-
-    async def repair_all(self) -> None:
-        """Return when Kafka has acknowledged the corrections for all records that were processed so far.
-
-        Raises:
-            FluvialError: a server does not answer, or the archive is damaged.
-        """
-        await self.finish()
-        if self._repairs is not None:
-            await self._repairs.repair_all()
-
-    async def close_overtaken_windows(self) -> bool:
-        """Publish ticks for the windows that rollups lack at the end of a bounded run (R50); return whether Kafka has got any."""
-        has_published = False
-        for state in list(self._states.values()) if self._settings.silence_seconds else ():
-            has_published |= await self._ticks.publish(state, state.silent_keys.last_ticks)
-        return has_published
 
     async def publish_open_rows(self) -> None:
         """Publish an early row of every open window, at the end of a bounded run."""
-        for state in list(self._states.values()):
-            await self._flush_at_end(state)
+        for state in self.list_states():
+            await self.flush_at_end(state)
 
-    async def mark_dirty_views(self) -> bool:
-        """Write a mark into each partition that has dirty rows of a view; return whether there was any."""
-        # All at once: otherwise each mark would wait for the refreshes and the output that the earlier ones have caused.
-        return any(await asyncio.gather(*(self._flush_at_end(state, ViewStep) for state in self._states.values())))
-
-    async def _flush_at_end(self, state: PartitionState, kind: type[Step] | None = None) -> bool:
-        """Flush a partition, and return whether a view waits for a mark there."""
+    async def flush_at_end(self, state: PartitionState, kind: type[Step] | None = None) -> dict[str, dict[str, int]]:
+        """Flush all steps of a partition, or those of one class, and wait for Kafka. Return the ledger as of the flush."""
         request = Flush(FlushReason.END_OF_RUN)
         async with state.lock:
             output = await self._in_thread(lambda: self._encode(state.stage, state.stage.flush(request, kind)))
-            # The timer may have written the mark a moment ago.
             ledger = state.stage.ledger()
-            await self._publish_and_wait(output)
-        return any(ledger.get(view.name, {}).get("holds_rows") for view in state.stage.plan.views)
+            await self.publish_and_wait(output)
+        return ledger
 
     async def checkpoint(self) -> None:
         """Write a checkpoint of every partition that has advanced."""
@@ -540,7 +443,7 @@ class Worker:
 
     async def _positions(self, tps: frozenset[TP]) -> Mapping[TP, StartPosition]:
         await self._ensure_publisher()
-        await self._ensure_checkpoint_publisher()
+        await self.ensure_side_publisher()
         if not self.assigned.is_set():
             await self.app.add_async_context(self._closing_pool())
             await self.app.add_async_context(self._hand_over)  # after the publishers, so that it ends before them
@@ -548,11 +451,10 @@ class Worker:
         await self._hand_over.resume(list(self._states.values()))
         await self.assignment.update(tps)
         await self._catch_up.start(self.stages)
-        if self._repairs is not None and not self._is_repairing:
-            self._is_repairing = True
-            await self.app.add_async_context(self._repairs)
+        for extension in self._extensions:
+            await extension.on_assigned()
         for stage in self.stages.values():
-            self._wake_corrections(stage)
+            self._wake_extensions(stage)
         self.assigned.set()
         return {tp: StartPosition(stage.live_offset, stage.next_offset) for tp, stage in self.stages.items()}
 
@@ -564,31 +466,21 @@ class Worker:
     async def _on_revoked(self, tps: frozenset[TP]) -> None:
         await self._hand_over.revoke([self._states[tp] for tp in tps if tp in self._states])
 
-    def _note_repair(self, stage: PartitionStage, corrections: Sequence[Correction]) -> None:
-        self.metrics.repair(stage, corrections)
-
-    def _has_misplaced_events(self) -> bool:
-        return any(state.stage.placement.misplaced for state in self._states.values())
-
     async def _ensure_publisher(self) -> Publisher:
         if self._publisher is None:
-            max_in_flight = MAX_IN_FLIGHT_RECORDS
-            if self._has_views:
-                partitions = max(self._partitions.values())
-                max_in_flight = min(max_in_flight, VIEW_RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
             # Gapless: a tick must not overtake records that failed before it.
-            publisher = self._clients.publisher(
-                self._kafka, gapless=True, linger_ms=self._linger_ms, max_in_flight=max_in_flight
+            publisher = self.clients.publisher(
+                self._kafka, gapless=True, linger_ms=self.linger_ms, max_in_flight=self.max_in_flight
             )
             self._publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
         return self._publisher
 
-    async def _ensure_checkpoint_publisher(self) -> Publisher:
-        if self._checkpoint_publisher is None:
-            # Only a warning follows from a failed checkpoint: it must not stop the publisher of the results.
-            publisher = self._clients.publisher(self._kafka)
-            self._checkpoint_publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
-        return self._checkpoint_publisher
+    async def ensure_side_publisher(self) -> Publisher:
+        """Return the publisher of checkpoints, ticks and the like. Their failure must not stop that of the results."""
+        if self._side_publisher is None:
+            publisher = self.clients.publisher(self._kafka)
+            self._side_publisher = await self.app.add_async_context(publisher_of(self.app, publisher))
+        return self._side_publisher
 
     @asynccontextmanager
     async def _closing_pool(self) -> AsyncIterator[None]:
@@ -600,10 +492,6 @@ class Worker:
 
     async def _in_thread(self, call: Any, *args: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(self._pool, call, *args)
-
-
-def _has_live_dirty_views(stage: PartitionStage) -> bool:
-    return not stage.is_backlog and any(branch.head.dirty_since_ms is not None for branch in stage.branches)
 
 
 def _has_final_rows(output: StageOutput) -> bool:

@@ -18,6 +18,7 @@ from fluvial.run.lifecycle import run_apps
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress
 
@@ -38,7 +39,7 @@ async def _measure(worker: Worker, progress: GroupProgress, group: str) -> None:
     cpu_before = time.process_time()
     await _wait_for_ends(worker, progress, group)
     # Each round takes the changes through one more repartition.
-    while await worker.mark_dirty_views():
+    while await worker.extension(ViewTasks).mark_dirty_views():
         await _wait_for_ends(worker, progress, group)
     measurements = {
         "seconds": time.perf_counter() - started,

@@ -31,6 +31,7 @@ from fluvial.run.repair import DeferredLog
 from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings, load_settings
+from fluvial.stream_apps.tasks.pipelines import PipelineTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import Publisher
@@ -175,7 +176,7 @@ def measure_backlog(log: Log) -> tuple[float, float]:
         started = await wait_for(lambda: processed(worker) >= log.events // 5)
         left = log.events - processed(worker)
         ended = await wait_for(lambda: processed(worker) == log.events)
-        await worker.repair_all()
+        await worker.extension(PipelineTasks).repair_all()
         return left / (ended - started), time.perf_counter() - ended
 
     rate, seconds = run_services(log, measure, with_sink=False)

@@ -24,6 +24,8 @@ from fluvial.run.worker import building_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.operators.views.tasks import ViewTasks
+from fluvial.stream_apps.tasks.pipelines import PipelineTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.groups import GroupPosition, GroupProgress
@@ -164,7 +166,8 @@ async def _caught_up(
     # Open windows are published last. They belong into the same batches as the other rows of their keys.
     sink.expects_more = lambda topic: not _is_correcting_alerts(worker)
     await worker.assigned.wait()
-    await worker.lookup_marker.mark_new_versions()
+    pipelines = worker.extension(PipelineTasks)
+    await pipelines.lookup_marker.mark_new_versions()
     # The worker's own position counts, not the committed offsets: with a new generation or pipeline it is behind them.
     wait_for_worker = partial(
         _wait_for_no_lag,
@@ -175,14 +178,14 @@ async def _caught_up(
         worker.finish,
     )
     while True:
-        repair_jobs = worker.repair_jobs
+        repair_jobs = pipelines.repair_jobs
         await wait_for_worker()
-        if await worker.close_overtaken_windows():
+        if await pipelines.close_overtaken_windows():
             continue
         if pending := sum(repairs.pending for stage in worker.stages.values() for repairs in stage.repairs.values()):
             report(ProgressStep("worker", f"repairing the rows of {pending:,} late events"))
-        await worker.repair_all()
-        if worker.repair_jobs == repair_jobs:  # otherwise, corrections may be on their way to other pipelines
+        await pipelines.repair_all()
+        if pipelines.repair_jobs == repair_jobs:  # otherwise, corrections may be on their way to other pipelines
             break
     while pending := sum(map(pending_corrections, worker.stages.values())):
         report(ProgressStep("worker", f"correcting the alerts of {pending:,} keys"))
@@ -190,12 +193,12 @@ async def _caught_up(
     await worker.finish()
     await worker.publish_open_rows()
     sink.expects_more = lambda topic: False
-    await worker.repair_all()
+    await pipelines.repair_all()
     # Each round takes the changes of views through one more repartition.
     has_dirty_views = any(stage.plan.views for stage in worker.stages.values())
     while has_dirty_views:
         await wait_for_worker()
-        has_dirty_views = await worker.mark_dirty_views()
+        has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
     await worker.checkpoint()  # for the ledger: a stop may leave out large states
     await _wait_for_no_lag(
         partial(progress.positions, settings.sink.group, sink.app.batch_topic_names),
@@ -203,7 +206,7 @@ async def _caught_up(
         "sink",
         report,
     )
-    await worker.split_watch.check_now()
+    await pipelines.split_watch.check_now()
     log.info("caught up: everything that was in the topics is in Cassandra")
 
 

@@ -34,9 +34,11 @@ from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.first_offsets import settle_first_offsets
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
+from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.tasks.pipelines import PipelineTasks
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.warm_up import warm_up
@@ -128,12 +130,16 @@ def building_worker(
         require_deployed(settings, catalog, deployment)
         factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
         factory = replace(factory, first_offsets=first_offsets)
-        services = WorkerServices(
+        pipeline_tasks = partial(
+            PipelineTasks,
             repair_log=DeferredLog(settings, catalog),
             alert_history=_alert_history(settings) if any(plan.alerts for plan in plans.values()) else None,
+            find_split_keys=partial(_find_split_keys, settings, catalog),
+        )
+        services = WorkerServices(
+            extensions=(ViewTasks, pipeline_tasks),
             guard=guard,
             check_stores=partial(_check_stores, settings, catalog, deployment),
-            find_split_keys=partial(_find_split_keys, settings, catalog),
             erased=erased,
         )
         yield Worker(settings.kafka, factory, writers, services, from_available, traces=traces)

@@ -27,7 +27,9 @@ from fluvial.sinks.tables import result_target, view_target
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.tasks.pipelines import PipelineTasks
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.app import FetchConditions, SimulatedApp
@@ -512,10 +514,12 @@ class Simulation:
         """Run a worker. It takes nothing over from an earlier process, as if each start had lost its disk."""
         d = self.corrected if service.generation else self.deployment
         factory = self.new_stage_factory(service.generation, self._instance_id(service))
-        services = WorkerServices(
+        pipeline_tasks = partial(
+            PipelineTasks,
             repair_log=SimulatedRepairLog(self.kafka, self.fetching) if self.plan.repairs else None,
             alert_history=MemoryHistory(self.cassandra.read_rows, self._wait_until_written),
         )
+        services = WorkerServices(extensions=(ViewTasks, pipeline_tasks))
         worker = Worker(KAFKA, factory, d.writers, services, clients=self._clients(process))
         service.app = worker.app
         self._workers.append((process, service.generation, worker))

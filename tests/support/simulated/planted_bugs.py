@@ -297,7 +297,7 @@ def running_repair_is_not_in_the_checkpoint(state: Any, repairs: WindowRepairs, 
         repairs._taken = taken
 
 
-@plant(plan_filters.corrections_lost, Worker, "_publish_and_wait")
+@plant(plan_filters.corrections_lost, Worker, "publish_and_wait")
 async def repair_settled_before_the_acknowledgement(_: Any, repairing: Worker, output: Any) -> None:
     await worker.publish_output(output, await repairing._ensure_publisher())
 

@@ -29,7 +29,7 @@ async def test_waiting_batches_are_joined_unless_they_are_of_a_backlog_or_after_
         _admission=Admission(metrics, lambda: True),
         _guard=None,
         _process_batch=AsyncMock(return_value=_BatchOutput([])),
-        _wake_corrections=Mock(),
+        _extensions=[],
         _ensure_publisher=AsyncMock(),
     )
     batches = [batch(0, 1), batch(1, 2), batch(2, 3, log_end=9), batch(3, 9), batch(5, 9)]

@@ -11,6 +11,7 @@ from fluvial import Declaration
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.worker import Worker, WorkerServices
@@ -34,7 +35,7 @@ def new_worker(deployment, stage):
     factory = StageFactory(settings, deployment.plans, {}, partitions, DeploymentRecord(0))
     app = mock.Mock(add_async_context=mock.AsyncMock(), failure=None)
     clients = replace(DEFAULT_CLIENTS, app=mock.Mock(return_value=app), publisher=mock.Mock())
-    worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices(), clients=clients)
+    worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
     worker._states[TP(stage.plan.topic, stage.partition)] = PartitionState(stage, "")
     return worker
 
@@ -47,10 +48,10 @@ def test_a_view_is_dirty_until_the_mark_of_the_timer_is_read():
     stage.process(columns_of("sales", 0, [PlainRecord(0, 0, b"a", event)], 1))
 
     [mark] = stage.flush(Flush(FlushReason.TIMER, 1.0)).marks
-    assert asyncio.run(worker.mark_dirty_views())
+    assert asyncio.run(worker.extension(ViewTasks).mark_dirty_views())
 
     stage.process(columns_of("sales", 0, [PlainRecord(1, 0, mark.key, None, mark.headers)], 2))
-    assert not asyncio.run(worker.mark_dirty_views())
+    assert not asyncio.run(worker.extension(ViewTasks).mark_dirty_views())
 
 
 async def test_a_bounded_run_holds_back_neither_marks_nor_many_records():
@@ -58,9 +59,9 @@ async def test_a_bounded_run_holds_back_neither_marks_nor_many_records():
     worker = new_worker(stages.deployment, stages.new("sales"))
 
     worker.prepare_bounded_run()
-    await worker.mark_dirty_views()
+    await worker.extension(ViewTasks).mark_dirty_views()
 
-    options = worker._clients.publisher.call_args.kwargs
+    options = worker.clients.publisher.call_args.kwargs
     assert worker.app.fetch_options.min_bytes == 1
     assert options["linger_ms"] < LINGER_MS
     assert options["max_in_flight"] < MAX_IN_FLIGHT_RECORDS
@@ -72,8 +73,9 @@ async def test_a_bounded_run_holds_back_neither_marks_nor_many_records():
 async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, log_end, marks):
     stages = Stages(Declaration.from_sql(SQL))
     worker = new_worker(stages.deployment, stages.new("sales"))
-    worker._cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
-    worker._view_flush = mock.Mock()
+    tasks = worker.extension(ViewTasks)
+    tasks._cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
+    tasks._early_flush = mock.Mock()
     worker._publisher = mock.AsyncMock()
     worker._publisher.publish_records.side_effect = lambda *_: asyncio.sleep(0)
     event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
@@ -84,8 +86,8 @@ async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, l
 
     await worker._agent(stream)
     await worker.finish()
-    assert worker._view_flush.fire.called == (log_end == 1)
+    assert tasks._early_flush.fire.called == (log_end == 1)
 
-    await worker._flush_views_early()
+    await tasks._flush_early()
     await worker.finish()
     assert worker._publisher.publish_records.await_count == marks

@@ -1,0 +1,28 @@
+"""What an engine adds to a worker besides its operators: timers, background services, and options of the clients."""
+
+from collections.abc import Set
+
+from faust.types import TP
+
+from fluvial.stream_apps.stage import PartitionStage
+
+
+class WorkerExtension:
+    """The hooks that a worker calls, in its event loop. A subclass is created with the worker, and registers its timers then."""
+
+    async def on_assigned(self) -> None:
+        """Start what needs partitions. Called after each assignment, before anything is fetched."""
+
+    def wake_for(self, stage: PartitionStage) -> None:
+        """Start the work that is due in a stage which was assigned or flushed, or has processed a batch."""
+
+    def on_batch(self, stage: PartitionStage) -> None:
+        """Note that a stage has processed a batch."""
+
+    def prepare_bounded_run(self) -> None:
+        """Change options, before the worker starts."""
+
+    @property
+    def waiting_in_catch_up(self) -> Set[TP]:
+        """The partitions whose old records should not be read for now."""
+        return frozenset()
