@@ -63,8 +63,9 @@ class CatchUpReader:
         if self._task is not None:
             task = self._task
             self._task = None
-            task.cancel()
-            await asyncio.wait([task])
+            while not task.done():  # aiokafka suppresses a cancellation while it closes a connection
+                task.cancel()
+                await asyncio.wait([task], timeout=RETRY_SECONDS)
 
     @asynccontextmanager
     async def _stop_on_exit(self) -> AsyncIterator[None]:

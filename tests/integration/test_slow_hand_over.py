@@ -1,6 +1,9 @@
 """A batch that outlasts a hand-over neither ends its worker nor changes a result, unless it is stuck."""
 
 import asyncio
+import os
+import subprocess
+import sys
 import threading
 from datetime import UTC, datetime, timedelta
 
@@ -25,6 +28,14 @@ CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL, piec
 WITH (key = 'shop', time = 'event_time');
 CREATE MATERIALIZED VIEW shops AS SELECT shop, count(*) AS sales, median(pieces) AS typical FROM sales GROUP BY ALL;
 CREATE MATERIALIZED VIEW sizes AS SELECT pieces % 5 AS size, count(*) AS sales FROM sales GROUP BY ALL;
+"""
+STUCK_WORKER = """
+import runpy, threading
+from fluvial.run import lifecycle
+from fluvial.stream_apps.worker import Worker
+lifecycle.EXIT_SECONDS = 1
+Worker._run_stage = lambda *_: threading.Event().wait()
+runpy.run_module("fluvial", run_name="__main__")
 """
 
 
@@ -135,3 +146,12 @@ def test_stuck_worker_ends(run_scenario):
             assert f"no progress for {STALL_SECONDS} s in a hand-over" in str(await failure)
 
     run_scenario(scenario, while_waiting=lambda flow: None)
+
+
+def test_stuck_thread_does_not_keep_its_process_alive(views):
+    publish_sales(views)
+    variables = {**os.environ, **views.commands.environment, "FLUVIAL_WORKER__STALL_SECONDS": "2"}
+    command = [sys.executable, "-c", STUCK_WORKER, "worker"]
+    process = subprocess.run(command, env=variables, capture_output=True, text=True, timeout=300, check=False)
+    assert process.returncode == 1
+    assert "no progress for 2 s" in process.stderr

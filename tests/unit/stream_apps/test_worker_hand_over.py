@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
@@ -12,6 +13,7 @@ from fluvial.errors import PublishError
 from fluvial.stream_apps.admission import UNFINISHED_BATCHES, Admission
 from fluvial.stream_apps.hand_over import HandOver
 from fluvial.stream_apps.partition_state import PartitionState, start_task
+from fluvial.stream_apps.tasks import catch_up
 from fluvial.stream_apps.tasks.checkpoint_writer import LONG_PAUSE_SECONDS, CheckpointWriter
 from fluvial.transport.timeouts import running_timeout
 
@@ -80,6 +82,20 @@ async def test_stuck_batch_stops_the_worker_after_the_hand_over() -> None:
 async def test_batch_that_waits_for_its_admission_does_not_delay_a_hand_over() -> None:
     admission = Admission(Mock(unfinished=UNFINISHED_BATCHES), is_flowing=Mock(side_effect=[True, False]))
     await asyncio.wait_for(admission.admit(Mock(size_bytes=1)), 60)
+
+
+async def test_catch_up_stops_although_its_client_suppresses_a_cancellation(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def read(*_: Any) -> None:
+        with suppress(asyncio.CancelledError):
+            await never_ends()
+        await never_ends()
+
+    monkeypatch.setattr(catch_up, "RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(catch_up.CatchUpReader, "_run", read)
+    reader = catch_up.CatchUpReader(AsyncMock(), Mock(), AsyncMock())
+    await reader.start({partition().tp: Mock(is_catching_up=True)})
+    await asyncio.sleep(0)
+    await asyncio.wait_for(reader.stop(), 60)
 
 
 async def test_suspension_does_not_use_up_a_time_limit() -> None:
