@@ -91,7 +91,10 @@ def test_a_new_view_is_reported_from_the_consent_until_a_complete_rebuild(views)
         asyncio.run(provision())
     raised = Commands(environment(views.settings, FLUVIAL_WORKER__GENERATION="1"), views.commands.folder)
     assert "--incomplete" in raised.run("run", "--until-caught-up", "--pipelines", "total", code=1).err
+    assert "--incomplete" in run("run", "--until-caught-up", code=1).err
+    assert views.differences("counts") == {}
     assert not views.read("total")
+    assert list_incomplete(views) == {"total"}
 
     assert "total is computed, but incomplete" in run("apply", "--incomplete").out
     assert views.read("total").to_pylist() == [{"n": 6}]

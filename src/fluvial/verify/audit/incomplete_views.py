@@ -1,7 +1,8 @@
-"""Find the views that are known to differ from their SELECT, because an operator has accepted a loss.
+"""Find the views that are known to differ from their SELECT, because records are lost to them.
 
 Whoever accepts a loss records it: `fluvial apply` in the rebuild, a worker in its checkpoint, a copier in its position, and a
 sink in the topic of the deployment. All but the copier's belong to one generation of the view, so a rebuild ends them.
+A loss that nobody has accepted yet keeps its view from running, and shows in the first offsets of the log.
 """
 
 from collections import Counter
@@ -13,8 +14,10 @@ from fluvial.producers.external.positions import read_positions
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
-from fluvial.transport.admin import KafkaAdmin
+from fluvial.stream_apps.left_out import IS_LEFT_OUT
+from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.deployment import AcceptedLoss, Rebuild, read_deployment
+from fluvial.transport.offsets import PartitionId
 from fluvial.transport.sink_gaps import read_sink_gaps
 
 
@@ -47,8 +50,17 @@ def find_incomplete_views(
     if not views:
         return ()
     deployment = read_deployment(settings)
-    if manifests is None:
-        manifests = _read_manifests(settings, views, deployment.recorded_generation)
+    admin = KafkaAdmin.connect(settings.kafka)
+    partition_counts = admin.partition_counts()
+    partitions = partitions_of(
+        {topic: partition_counts.get(topic, 0) for view in views for topic in view.topics.values()}
+    )
+    first_offsets = admin.first_offsets(partitions) if partitions else {}
+    checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    if manifests is None and checkpoints in partition_counts:
+        places = [StateId(topic, partition, deployment.recorded_generation) for topic, partition in partitions]
+        manifests = CheckpointFollower(settings.kafka, checkpoints, partition_counts[checkpoints], places).poll()
+    manifests = manifests or {}
     sink_gaps = read_sink_gaps(settings)
     copier_gaps = read_copier_gaps(settings.kafka, views)
     incomplete_views = []
@@ -58,6 +70,8 @@ def find_incomplete_views(
         lacks = describe_losses(rebuild) if rebuild else []
         lacks += [gap.description for gap in copier_gaps if gap.topic in view.table_topics.values()]
         lacks += describe_worker_gaps(view.name, generation, manifests)
+        if rebuild is None or rebuild.status == "done":
+            lacks += _describe_unread_records(view, rebuild, manifests, first_offsets)
         if sink_gaps.get(view.result_topic) == generation:
             lacks.append(f"changes in {view.result_topic} that a sink has skipped")
         if lacks:
@@ -102,15 +116,29 @@ def describe_worker_gaps(view: str, generation: int, manifests: Mapping[StateId,
             yield f"up to {count:,} records of {topic} that a worker has skipped"
 
 
-def _read_manifests(settings: Settings, views: Sequence[PlannedView], generation: int) -> dict[StateId, Manifest]:
-    partition_counts = KafkaAdmin.connect(settings.kafka).partition_counts()
-    checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-    if checkpoints not in partition_counts:
-        return {}
-    places = {
-        StateId(topic, partition, generation)
-        for view in views
-        for topic in view.topics.values()
-        for partition in range(partition_counts.get(topic, 0))
+def _describe_unread_records(
+    view: PlannedView,
+    rebuild: Rebuild | None,
+    manifests: Mapping[StateId, Manifest],
+    first_offsets: Mapping[PartitionId, int],
+) -> Iterator[str]:
+    """Yield what Kafka has deleted while workers did not run a view. One that runs may be ahead of its checkpoints."""
+    next_offsets = {
+        (table.topic, partition): offset
+        for table in (rebuild.tables if rebuild else ())
+        for partition, offset in enumerate(table.first_offsets)
     }
-    return CheckpointFollower(settings.kafka, checkpoints, partition_counts[checkpoints], places).poll()
+    running_partitions = set()
+    for place, manifest in manifests.items():
+        if component := manifest.values["components"].get(view.name):
+            next_offsets[place.topic, place.partition] = component["next_offset"]
+            if not component.get(IS_LEFT_OUT):
+                running_partitions.add((place.topic, place.partition))
+    shortened_topics = {
+        partition[0]
+        for partition, first_offset in first_offsets.items()
+        if partition not in running_partitions and next_offsets.get(partition, 0) < first_offset
+    }
+    for topic in view.topics.values():
+        if topic in shortened_topics:
+            yield f"records of {topic} that Kafka has deleted, without which workers do not run it"
