@@ -23,7 +23,7 @@ from fluvial.errors import FluvialError, SinkError
 from fluvial.parsing.timestamps import readable_utc
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.bulk.loader import BulkLoader
-from fluvial.sinks.deletions import deletion_batches, prepare_delete
+from fluvial.sinks.deletions import deletion_batches
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowBatches, row_batches, writable_rows
 from fluvial.sinks.series_catalogue import NewSeries, open_catalogue
 from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
@@ -141,7 +141,6 @@ class Sink:
         self._plans: Mapping[str, InsertPlan] = {
             t.name: prepare_insert(session, cassandra.keyspace, t.target.table, t.target.time) for t in topics
         }
-        self._delete_plans = {name: prepare_delete(session, plan) for name, plan in self._plans.items()}
         require_expiry(session, [t.target.table for t in topics], wall_ms())
         self._owner: ReplicaOwner | None = replica_owner(session, cassandra.keyspace)
         for t in topics:
@@ -411,8 +410,9 @@ class Sink:
         )
         deletions = None
         if deletes.any():
+            assert plan.delete is not None
             deletions = deletion_batches(
-                self._delete_plans[topic.name],
+                plan.delete,
                 columns,
                 np.flatnonzero(deletes),
                 stamps.written,

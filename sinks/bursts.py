@@ -23,7 +23,7 @@ from cassandra.segment import Segment
 
 from fluvial.sinks.packed_batches import KIND_AND_COUNT
 
-# Version, flags, stream, opcode and length of a frame; kind and number of rows of a batch.
+# Version, flags, stream, opcode and length of a frame; kind and number of statements of a batch.
 _START = struct.Struct(">BBhBiBH")
 
 
@@ -32,7 +32,7 @@ class BatchRequest(NamedTuple):
 
     keyspace: str
     routing_key: bytes
-    rows: int
+    statements: int
     body: memoryview
     answered: Callable[[BaseException | None], None]
 
@@ -98,7 +98,7 @@ class BurstSender:
     def _encode(self, request: BatchRequest, stream: int) -> bytes:
         length = KIND_AND_COUNT + len(request.body) + len(self._ending)
         start = _START.pack(
-            self._version, 0, stream, BatchMessage.opcode, length, BatchType.UNLOGGED.value, request.rows
+            self._version, 0, stream, BatchMessage.opcode, length, BatchType.UNLOGGED.value, request.statements
         )
         return b"".join((start, request.body, self._ending))
 

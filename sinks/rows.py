@@ -21,8 +21,8 @@ from fluvial.sinks.text_cells import parse_cells
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
 
-# Lengths in the native protocol: of a null, which writes a tombstone, and of an unset value, which leaves the cell unchanged.
-NULL, UNSET = -1, -2
+# In the native protocol, the length of a value that leaves its cell unchanged.
+UNSET = -2
 CACHED_ROWS = 1024
 
 
@@ -100,14 +100,21 @@ def fixed_width(values: NDArray[Any], dtype: str) -> Spans:
     return Spans(read_only(buffer), np.arange(n, dtype=np.int64) * width, np.full(n, width, np.int64))
 
 
-def _joined(prefix: bytes, cells: Sequence[Spans], rows: I64, length_bytes: int, tail: int) -> Spans:
+def _joined(
+    prefix: bytes, cells: Sequence[Spans], rows: I64, length_bytes: int, tail: int, heads: Spans | None = None
+) -> Spans:
+    """Return the bytes of some rows. ``heads`` has a span for each of them, which precedes its prefix."""
     size = np.full(len(rows), len(prefix) + len(cells) * (length_bytes + tail), np.int64)
+    if heads is not None:
+        size += heads.length
     for c in cells:
         size += np.maximum(c.length[rows], 0)
     end = np.cumsum(size)
     start = end - size
     out = np.empty(int(end[-1]) if len(end) else 0, np.uint8)
     at = start.copy()
+    if heads is not None:
+        _put(out, at, *_arrays(heads), np.arange(len(rows), dtype=np.int64), 0, 0)
     if prefix:
         _put(out, at, *_arrays(_same(prefix, len(rows))), np.arange(len(rows), dtype=np.int64), 0, 0)
     arrays = [_arrays(c) for c in cells]
@@ -264,6 +271,7 @@ class InsertPlan:
     ``columns`` are the statement's parameters in order, as (name, CQL type), without the write timestamp and the time to live,
     which come last (the latter only if ``expires``). ``bucket`` is the column that is computed. ``statement`` is a reference to
     the driver's prepared statement: without one, the driver forgets it, and cannot prepare it again on a restarted node.
+    ``delete`` is the DELETE of one row, which rows need that replace others.
     """
 
     keyspace: str
@@ -275,6 +283,7 @@ class InsertPlan:
     bucket: Literal["day", "month"] | None
     expires: bool
     statement: Any = field(default=None, repr=False, compare=False)
+    delete: "InsertPlan | None" = None
 
     @property
     def prefix(self) -> bytes:
@@ -287,8 +296,8 @@ class InsertPlan:
 class RowTimestamps:
     """Per row: the write timestamp (the protocol's field in µs) and the expiry (epoch ms, None: never).
 
-    ``replaces``: a row may lack values that an earlier row of its key had, so nulls are written as tombstones. Otherwise they
-    are left out.
+    ``replaces``: a row may lack values that an earlier row of its key had, so a row with nulls first deletes its
+    earlier versions.
     """
 
     written: I64
@@ -303,7 +312,8 @@ class RowBatches:
     Its bytes are ``body[bounds[i]:bounds[i + 1]]``. ``rows`` is the number of rows in all batches. ``expired`` rows were past
     their retention, ``superseded`` ones had a newer row with the same primary key. Row j of all batches is row ``source[j]`` of
     the columns; its bytes are ``body[starts[j]:starts[j + 1]]``, and end with ``ttl[j]`` in seconds if the rows expire.
-    Its write timestamp is ``written[j]``.
+    Its write timestamp is ``written[j]``. Its first ``deletion_bytes[j]`` bytes are the DELETE of its earlier versions;
+    that is None if no row has one.
     """
 
     plan: InsertPlan
@@ -318,9 +328,16 @@ class RowBatches:
     starts: I64
     ttl: I64 | None
     written: I64
+    deletion_bytes: I64 | None = None
 
     def __len__(self) -> int:
         return len(self.counts)
+
+    def count_statements(self, first: int, rows: int) -> int:
+        """Return the number of statements in the bytes of some consecutive rows."""
+        if self.deletion_bytes is None:
+            return rows
+        return rows + int(np.count_nonzero(self.deletion_bytes[first : first + rows]))
 
     def shorten(self, first: int, rows: int, elapsed_seconds: int) -> None:
         """Reduce the time to live of rows by the time since they were encoded, but not below one second."""
@@ -401,8 +418,6 @@ def row_batches(
         rows = rows[ttl[rows] > 0]
     alive = len(rows)
     cell = {name: cql_cells(_column(columns, name, plan), kind) for name, kind in plan.columns}
-    if stamps.replaces:
-        cell = {name: Spans(c.buffer, c.start, np.maximum(c.length, NULL)) for name, c in cell.items()}
     partition_cells = [cell[name] for name in plan.partition_key]
     primary_cells = [cell[name] for name in (*plan.partition_key, *plan.clustering)]
     rows = rows[_newest(rows_as_bytes(b"", primary_cells, rows), stamps.written[rows])]
@@ -422,7 +437,8 @@ def row_batches(
     values.append(fixed_width(stamps.written, ">i8"))
     if ttl is not None:
         values.append(fixed_width(np.maximum(ttl, 0), ">i4"))
-    packed = rows_as_bytes(plan.prefix, values, rows)
+    deletions = _delete_earlier_versions(plan, cell, rows, stamps.written) if stamps.replaces else None
+    packed = _joined(plan.prefix, values, rows, 4, 0, deletions)
     longest = int(packed.length.max(initial=1))
     first, size, run = _chunks(sizes, max(1, min(rows_per_batch, BATCH_BYTES // longest)))
     bounds = np.append(packed.start[first], len(packed.buffer))
@@ -441,7 +457,28 @@ def row_batches(
         np.append(packed.start, len(packed.buffer)),
         None if ttl is None else ttl[rows],
         stamps.written[rows],
+        None if deletions is None else deletions.length,
     )
+
+
+def _delete_earlier_versions(plan: InsertPlan, cells: Mapping[str, Spans], rows: I64, written: I64) -> Spans | None:
+    """Return a DELETE for each row with a null, and no bytes for the others; None if there are no nulls.
+
+    A written null would be a tombstone, and Cassandra aborts a page that has 100,000 of them. A deletion just below the row's
+    timestamp hides the same older values, in any order of the writes, and does not count as long as the row is alive.
+    """
+    has_null = np.zeros(len(written), np.bool_)
+    for cell in cells.values():
+        has_null |= cell.length == UNSET
+    has_null = has_null[rows]
+    if not has_null.any():
+        return None
+    assert plan.delete is not None
+    values = [fixed_width(written - 1, ">i8"), *(cells[name] for name, _ in plan.delete.columns)]
+    statements = rows_as_bytes(plan.delete.prefix, values, rows[has_null])
+    lengths = np.zeros(len(rows), np.int64)
+    lengths[has_null] = statements.length
+    return Spans(statements.buffer, np.cumsum(lengths) - lengths, lengths)
 
 
 def _newest(primary: Spans, written: I64) -> I64:

@@ -4,7 +4,7 @@ These are the bucket, the write timestamp, the expiry and, for raw readings, the
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -18,6 +18,7 @@ from fluvial.columnar.records import I64, Column, Doubles, Longs, Spans
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
+from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets
 
@@ -59,7 +60,7 @@ def prepare_insert(session: Any, keyspace: str, table: Table, time: str = "windo
         prepared = session.prepare(_insert(keyspace, table.name, list(types), expires))
     except InvalidRequest as e:
         raise SinkError(f"cannot write to {keyspace}.{table.name}: {e}", hint=_HINT) from None
-    return InsertPlan(
+    insert = InsertPlan(
         keyspace,
         table.name,
         prepared.query_id,
@@ -70,6 +71,7 @@ def prepare_insert(session: Any, keyspace: str, table: Table, time: str = "windo
         expires,
         prepared,
     )
+    return replace(insert, delete=prepare_delete(session, insert))
 
 
 def require_expiry(session: Any, tables: Iterable[Table], now_ms: int) -> None:

@@ -305,10 +305,11 @@ class CassandraWriter:
 
         self._in_flight += 1
         part.job.in_flight += 1
-        return BatchRequest(part.job.batches.plan.keyspace, part.routing, part.rows, part.body, answered)
+        statements = part.job.batches.count_statements(part.first, part.rows)
+        return BatchRequest(part.job.batches.plan.keyspace, part.routing, statements, part.body, answered)
 
     def _execute(self, request: BatchRequest) -> None:
-        statement = PackedBatch(request.keyspace, request.routing_key, PackedRows(request.rows, request.body))
+        statement = PackedBatch(request.keyspace, request.routing_key, PackedRows(request.statements, request.body))
         try:
             future = self._session.execute_async(statement, timeout=self._timeout)
         except Exception as e:  # noqa: BLE001 — classified like every other failure

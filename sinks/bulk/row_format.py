@@ -1,8 +1,8 @@
 """Convert rows from CQL's BATCH messages to the rows of an SSTable's data file, version ``nb`` (Cassandra 4.0).
 
     row   flags, [empty clustering values, the other ones], size of the rest, size of the previous row,
-          timestamp, [time to live, expiry], [missing columns], cells
-    cell  flags, [time of the deletion], [length], [value]
+          timestamp, [time to live, expiry], [timestamp and time of the deletion], [missing columns], cells
+    cell  flags, [length], [value]
 
 Numbers are unsigned vints, and times are differences from the `TimeBase` in the header. The node parses each row and
 writes it again. So a vint may be longer than necessary, and the size of the previous row may be left at 0.
@@ -16,14 +16,14 @@ from fluvial.columnar.columns import read_only
 from fluvial.columnar.records import I64, Spans
 from fluvial.compiling import copy_bytes, inlined, kernel, non_negative
 from fluvial.sinks.bulk.schema import TableSchema
-from fluvial.sinks.rows import NULL, UNSET, RowBatches
+from fluvial.sinks.rows import UNSET, RowBatches
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def,no-untyped-call"
 
 _ROW_HAS_TIMESTAMP = 0x04
 _ROW_HAS_TTL = 0x08
+_ROW_HAS_DELETION = 0x10
 _ROW_HAS_ALL_COLUMNS = 0x20
-_CELL_IS_DELETED = 0x01
 _CELL_IS_EXPIRING = 0x02
 _CELL_IS_EMPTY = 0x04
 _CELL_HAS_ROW_TIMESTAMP = 0x08
@@ -31,7 +31,7 @@ _CELL_HAS_ROW_TTL = 0x10
 # A vint of this many bytes has 21 bits.
 _LENGTH_BYTES = 3
 # No cell grows in the conversion, and the fields of a row take at most this much.
-_ROW_FIELD_BYTES = 50
+_ROW_FIELD_BYTES = 60
 
 
 class TimeBase(NamedTuple):
@@ -83,7 +83,7 @@ def _locate_cells(body, first_cells, starts, lengths):
 
 
 @kernel
-def _put_rows(out, ends, body, starts, lengths, clustering, regular, has_length, timestamps, ttl):
+def _put_rows(out, ends, body, starts, lengths, clustering, regular, has_length, timestamps, ttl, has_deletion):
     at = 0
     for row in range(len(ends)):
         missing_columns = np.int64(0)
@@ -94,6 +94,8 @@ def _put_rows(out, ends, body, starts, lengths, clustering, regular, has_length,
         if ttl[row]:
             row_flags |= _ROW_HAS_TTL
             cell_flags |= _CELL_IS_EXPIRING | _CELL_HAS_ROW_TTL
+        if has_deletion[row]:
+            row_flags |= _ROW_HAS_DELETION
         out[at] = row_flags
         at += 1
 
@@ -111,15 +113,15 @@ def _put_rows(out, ends, body, starts, lengths, clustering, regular, has_length,
         if ttl[row]:
             at = _put_number(out, at, ttl[row])
             at = _put_number(out, at, ttl[row])  # the expiry counts from now
+        if has_deletion[row]:
+            at = _put_number(out, at, timestamps[row] - 1)
+            at = _put_number(out, at, 0)
         if missing_columns:
             at = _put_number(out, at, missing_columns)
 
         for column in regular:
             length = lengths[row, column]
-            if length == NULL:
-                out[at] = _CELL_HAS_ROW_TIMESTAMP | _CELL_IS_DELETED | _CELL_IS_EMPTY
-                at = _put_number(out, at + 1, 0)
-            elif length != UNSET:
+            if length != UNSET:
                 out[at] = cell_flags | (0 if length else _CELL_IS_EMPTY)
                 at = _put_value(out, at + 1, body, starts[row, column], length, has_length[column])
         _put_length(out, size_at, at - size_at - _LENGTH_BYTES)
@@ -132,7 +134,8 @@ def convert_rows(batches: RowBatches, schema: TableSchema, base: TimeBase) -> tu
     body = read_only(np.frombuffer(batches.body, np.uint8))
     starts = np.empty((batches.rows, len(names)), np.int64)
     lengths = np.empty_like(starts)
-    _locate_cells(body, batches.starts[:-1] + len(schema.plan.prefix), starts, lengths)
+    deletion_bytes = np.zeros(batches.rows, np.int64) if batches.deletion_bytes is None else batches.deletion_bytes
+    _locate_cells(body, batches.starts[:-1] + deletion_bytes + len(schema.plan.prefix), starts, lengths)
 
     def find_positions(columns: tuple[str, ...]) -> I64:
         return np.array([names.index(name) for name in columns], np.int64)
@@ -150,6 +153,7 @@ def convert_rows(batches: RowBatches, schema: TableSchema, base: TimeBase) -> tu
         np.array([schema.stored_type(name).has_length for name in names]),
         batches.written - base.timestamp,
         np.zeros(batches.rows, np.int64) if batches.ttl is None else batches.ttl,
+        deletion_bytes > 0,
     )
     cells = {name: Spans(body, starts[:, position], lengths[:, position]) for position, name in enumerate(names)}
     return Spans(out, bounds[:-1], np.diff(bounds)), cells

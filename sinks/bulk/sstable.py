@@ -71,7 +71,8 @@ def build_sstable(slices: Sequence[RowBatches], schema: TableSchema, now_ms: int
             raise NotLoadedError("a row is larger than 64 KiB")
         if batches.ttl is not None and now_ms + 1000 * int(batches.ttl.max()) > LAST_EXPIRY_MS:
             raise NotLoadedError("a row expires after 2038-01-19")
-    base = TimeBase(min(int(batches.written.min()) for batches in slices), now_ms // 1000)
+    # A row with nulls has a deletion just below its timestamp.
+    base = TimeBase(min(int(batches.written.min()) for batches in slices) - 1, now_ms // 1000)
     rows = pa.concat_tables(_convert_slice(batches, schema, base) for batches in slices)
 
     keys = rows["key"].combine_chunks().dictionary_encode()

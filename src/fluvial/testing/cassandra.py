@@ -195,7 +195,10 @@ class SimulatedCassandra:
                 values.append(body[at : at + n] if n >= 0 else None)
                 at += max(n, 0)
             timestamp = values.pop(0 if statement.kind == "delete" else len(names))
-            columns = dict(zip(names, values, strict=False))
+            # Sinks leave nulls unset.
+            columns: dict[str, bytes | None] = {
+                name: value for name, value in zip(names, values, strict=False) if value is not None
+            }
             written = int.from_bytes(timestamp or b"", "big", signed=True)
             ttl = int.from_bytes(values[-1] or b"", "big") if statement.kind == "expiring insert" else None
             key = tuple(columns[name] or b"" for name in (*table.partition_key, *dict(table.clustering)))

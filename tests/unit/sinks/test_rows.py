@@ -18,7 +18,6 @@ from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.sinks.rows import (
     BATCH_BYTES,
-    NULL,
     SHARED_BYTES,
     SHARED_PARTITIONS,
     UNSET,
@@ -135,13 +134,21 @@ def test_partitions_with_different_replicas_do_not_share_a_batch() -> None:
     assert sum(made.counts) == 100
 
 
-def test_nulls_replace_values_of_results_but_leave_no_tombstones_in_readings() -> None:
+def test_only_results_with_nulls_delete_their_earlier_versions() -> None:
     """An alert that is raised again under a higher generation must not keep the time at which it was resolved before."""
-    columns, stamps = result_target(TABLE).rows(columns_of([("a", NOW_MS, 1.0, 1, 7)]))
-    columns = {**columns, "mean": Doubles(np.zeros(1), np.zeros(1, np.bool_))}
-    for stamped, length in ((stamps, NULL), (replace(stamps, replaces=False), UNSET)):
-        made = row_batches(SMALL, columns, np.arange(1), stamped, now_ms=NOW_MS, rows_per_batch=1)
-        assert struct.pack(">iii", length, 4, 1) in bytes(made.body)  # before the generation, an int of 1
+    plan = replace(SMALL, delete=replace(SMALL, query_id=b"delete", columns=SMALL.columns[:3], expires=False))
+    columns, stamps = result_target(TABLE).rows(columns_of([("a", NOW_MS, 1.0, 0, 7), ("b", NOW_MS, 1.0, 0, 9)]))
+    columns = {**columns, "mean": Doubles(np.zeros(2), np.array([True, False]))}
+    results = row_batches(plan, columns, np.arange(2), stamps, now_ms=NOW_MS, rows_per_batch=2)
+    assert [results.count_statements(row, 1) for row in range(2)] == [1, 2]
+    sparse_row = bytes(results.body[results.starts[1] :])
+    assert sparse_row.startswith(plan.delete.prefix + struct.pack(">iq", 8, 9 - 1))
+    assert struct.pack(">iii", UNSET, 4, 0) in sparse_row  # before the generation, an int of 0
+
+    readings = row_batches(
+        plan, columns, np.arange(2), replace(stamps, replaces=False), now_ms=NOW_MS, rows_per_batch=2
+    )
+    assert readings.count_statements(0, 2) == 2
 
 
 def test_expired_rows_are_skipped_and_counted() -> None:
