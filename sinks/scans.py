@@ -1,24 +1,28 @@
 """Reading whole tables although many of their rows have just expired.
 
 An expired cell counts as a tombstone until ``gc_grace_seconds`` after it was written, and Cassandra aborts a page after 100,000
-of them. That happens in tables whose retention is shorter. Such a table is read in two parts, around the time of these rows.
+of them. That happens in tables whose retention is shorter. Such a table is read in two parts, around the time of these rows:
+`TableReader` would get through them, but they can be several days of the whole table.
 """
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 from cassandra import ReadFailure
-from cassandra.query import SimpleStatement
 
-from fluvial.cassandra.names import protect_name
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable
+from fluvial.query.cells import RawPage
+from fluvial.query.key_ranges import KeyRange
+from fluvial.query.table_reader import (
+    Selection,
+    TableReader,
+)
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
 
-PAGE_ROWS = 5_000
 DAY_MS = 86_400_000
 
 Result = TypeVar("Result")
@@ -34,23 +38,24 @@ class Lifetime:
 
 @dataclass(frozen=True, slots=True)
 class TimeSlice:
-    """The rows with ``begin_ms`` ≤ time < ``end_ms``; None is unlimited."""
+    """The rows with ``begin_ms`` ≤ time < ``end_ms``; None is unlimited. For ``recovers``, see `Selection`."""
 
     begin_ms: int | None = None
     end_ms: int | None = None
+    recovers: bool = True
 
-    def conditions(self, table: QueryTable) -> list[str]:
-        """Return the CQL conditions that select them."""
-        bounds = ((">=", self.begin_ms), ("<", self.end_ms))
-        return [f"{protect_name(table.time)} {operator} {ms:d}" for operator, ms in bounds if ms is not None]
+    def read_pages(
+        self, session: Any, selection: Selection, partition: tuple[Any, ...] | None = None
+    ) -> Iterator[RawPage]:
+        """Start to read them in one partition, or in all."""
+        reader = TableReader(session, replace(selection, recovers=self.recovers))
+        return reader.read(KeyRange(partition, begin=self.begin_ms, end=self.end_ms))
 
-    def filter(self, table: QueryTable, limit: str = "") -> str:
-        """Return the end of a SELECT of these rows in all partitions.
-
-        Cassandra calls that filtering, but it seeks to the slice in each partition, and reads no other rows.
-        """
-        conditions = self.conditions(table)
-        return f" WHERE {' AND '.join(conditions)} {limit} ALLOW FILTERING" if conditions else ""
+    def read_rows(
+        self, session: Any, selection: Selection, partition: tuple[Any, ...] | None = None
+    ) -> Iterator[tuple[Any, ...]]:
+        """Like `read_pages`, but return rows with the driver's values."""
+        return (row for page in self.read_pages(session, selection, partition) for row in page.decode_rows())
 
 
 def table_lifetimes(pipelines: Iterable[PlannedPipeline], sink: SinkSettings) -> dict[str, Lifetime]:
@@ -85,7 +90,7 @@ def read_around_expired(read: Callable[[TimeSlice], Result], expired: tuple[int,
     All rows are tried first, because those from before a retention was shortened live longer than it says.
     """
     try:
-        return [read(TimeSlice())]
+        return [read(TimeSlice(recovers=expired is None))]
     except ReadFailure:
         if expired is None:
             raise
@@ -95,9 +100,5 @@ def read_around_expired(read: Callable[[TimeSlice], Result], expired: tuple[int,
 
 def select_partitions(session: Any, table: QueryTable, times: TimeSlice) -> Iterator[tuple[Any, ...]]:
     """Yield the key of each partition that has rows in a time slice; its bucket, if any, is the last part, as a date."""
-    names = ", ".join(protect_name(name) for name in table.partition_columns)
-    source = table.cql_name
-    first_rows = times.filter(table, "PER PARTITION LIMIT 1")
-    cql = f"SELECT {names} FROM {source}{first_rows}" if first_rows else f"SELECT DISTINCT {names} FROM {source}"  # noqa: S608 (quoted)
-    for row in session.execute(SimpleStatement(cql, fetch_size=PAGE_ROWS)):
-        yield tuple(row) if table.bucket is None else (*row[:-1], row[-1].date())
+    for row in times.read_rows(session, Selection(table, table.partition_columns, is_distinct=True)):
+        yield row if table.bucket is None else (*row[:-1], row[-1].date())

@@ -18,16 +18,19 @@ from typing import Any
 from zlib import crc32
 
 import numpy as np
-from cassandra.query import SimpleStatement
 
 from fluvial.cassandra import DRIVER_ERRORS, connected, prepare_cached
-from fluvial.cassandra.names import protect_name
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, values_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, Spans
 from fluvial.columnar.view_layout import ViewLayout
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryError, QueryTable, describe_table, describe_tables
+from fluvial.query.key_ranges import KeyRange
 from fluvial.query.plan import key_text
+from fluvial.query.table_reader import (
+    Selection,
+    TableReader,
+)
 from fluvial.query.tables import CATALOGUE, CATALOGUED_MS, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import (
@@ -42,7 +45,6 @@ from fluvial.sinks.rows import (
     row_batches,
 )
 from fluvial.sinks.scans import (
-    PAGE_ROWS,
     Lifetime,
     TimeSlice,
     expired_range,
@@ -392,7 +394,7 @@ def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], i
     names = [name for name, _ in table.key]
     series: dict[_Key, _Series] = {}
     tokens = set()
-    for cells in scan_cells(session, table, [*names, table.time]):
+    for cells in filter(len, scan_cells(session, table, [*names, table.time])):
         first, last = _as_bounds(cells[table.time].to_numpy().astype("datetime64[ms]").view(np.int64), CATALOGUED_MS)
         page_tokens, starts = np.unique(cells[RANK].to_numpy(), return_index=True)
         tokens.update(page_tokens.tolist())
@@ -406,10 +408,9 @@ def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], i
 
 def _latest_times(session: Any, table: QueryTable) -> list[_Series]:
     """Return the series of a table of latest events, each with the least and the greatest time of its rows."""
-    names = ", ".join(map(protect_name, (*table.partition_columns, table.time)))
-    cql = f"SELECT {names} FROM {table.cql_name}"  # noqa: S608 (quoted)
+    reader = TableReader(session, Selection(table, [*table.with_primary_key(), table.time]))
     series = []
-    for key, rows in groupby(session.execute(SimpleStatement(cql, fetch_size=PAGE_ROWS)), lambda row: tuple(row[:-1])):
+    for key, rows in groupby(reader.read_rows(KeyRange()), lambda row: row[: len(table.key)]):
         times = [ms_from_datetime(row[-1]) for row in rows]
         series.append((key, min(times), max(times)))
     return series
@@ -428,28 +429,20 @@ def _first_and_last_times(
     session: Any, table: QueryTable, buckets: dict[_Key, tuple[date, date]], times: TimeSlice
 ) -> Iterator[_Series]:
     """Yield each key with the times of its first and last rows, in epoch ms."""
-    partition = [f"{protect_name(c)} = ?" for c in table.partition_columns]
-    where = " AND ".join([*partition, *times.conditions(table)])
-    time = protect_name(table.time)
-    ends = [
-        session.prepare(
-            f"SELECT {time} FROM {table.cql_name} "  # noqa: S608
-            f"WHERE {where} ORDER BY {time} {order} LIMIT 1"
-        )
-        for order in ("ASC", "DESC")
-    ]
+    oldest = Selection(table, table.clustering_columns, order="oldest", limit=1)
+    newest = Selection(table, table.clustering_columns, order="newest", limit=1)
 
     def ask(key: _Key, span: tuple[date, date]) -> tuple[_Key, list[Any]]:
-        pairs = zip(ends, span, strict=True)
-        return key, [session.execute_async(statement, (*key, bucket)) for statement, bucket in pairs]
+        pairs = zip((oldest, newest), span, strict=True)
+        return key, [times.read_rows(session, selection, (*key, bucket)) for selection, bucket in pairs]
 
     waiting = iter(buckets.items())
     pending = deque(ask(*item) for item in islice(waiting, AHEAD))
     while pending:
-        key, futures = pending.popleft()
+        key, answers = pending.popleft()
         pending.extend(ask(*item) for item in islice(waiting, 1))
-        rows = [future.result().one() for future in futures]
+        rows = [row for answer in answers for row in islice(answer, 1)]
         # A row may have expired meanwhile.
-        if all(row is not None for row in rows):
+        if len(rows) == len(answers):
             first, last = (ms_from_datetime(row[0]) for row in rows)
             yield key, first, last

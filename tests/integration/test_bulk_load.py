@@ -54,6 +54,26 @@ async def test_streamed_rows_equal_written_ones(create_table, seed):
     assert lifetimes <= (set(range(86_000, 86_401)) if options["retention_days"] else {None})
 
 
+@pytest.mark.parametrize("is_streamed", [True, False])
+async def test_nulls_hide_older_values_without_tombstones_in_any_order(create_table, is_streamed):
+    table = create_table(0)
+    old = replace(table, columns=table.columns | {"key": spans_from_strings(list(map(str, range(ROWS))))})
+    new = replace(
+        old,
+        columns=old.columns | {"V 10": spans_from_strings([None] * ROWS)},
+        timestamps=replace(old.timestamps, written=old.timestamps.written + 1),
+    )
+    # Cassandra forgets both prepared statements of a batch, as in a restart.
+    table.execute("ALTER TABLE {} WITH gc_grace_seconds = 86400")
+    for version in (old, new, new, old):
+        if is_streamed:
+            assert await version.load()
+        else:
+            await write_with_cql(version)
+    assert table.read('"V 10"') == [(None,)] * ROWS
+    assert not table.execute("SELECT * FROM {}").response_future.warnings
+
+
 @pytest.mark.parametrize("replaces", [True, False])
 async def test_streamed_rows_merge_with_stored_ones_by_their_timestamps(create_table, replaces):
     streamed = create_table(1, replaces=replaces)

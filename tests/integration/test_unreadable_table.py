@@ -1,4 +1,4 @@
-"""Commands name a table with too many tombstones, and the documented remedies make it readable."""
+"""Commands read a pipeline's table with too many tombstones, and the documented remedy lets other clients read it."""
 
 import json
 import time
@@ -23,7 +23,7 @@ START_MS = 1_772_409_600_000
 QUERY = ("query", "visits", "m", "--from", "2026-03-02", "--to", "2026-03-03")
 
 
-def test_doctor_finds_it_and_both_remedies_work(cluster_settings: Settings, tmp_path: Path) -> None:
+def test_commands_read_it_and_doctor_names_it(cluster_settings: Settings, tmp_path: Path) -> None:
     (tmp_path / "visits.py").write_text(DECLARATION)
     event = {"sensor_id": "m", "site": "x", "metric": "m", "value": 1.0, "event_time": START_MS}
     (tmp_path / "events.ndjson").write_text(json.dumps(event) + "\n")
@@ -43,15 +43,12 @@ def test_doctor_finds_it_and_both_remedies_work(cluster_settings: Settings, tmp_
                 session.execute(delete, [list(range(first, first + 1_000))])
             deleted_at = time.time()
 
-            assert "table visits cannot be read" in commands.run("doctor", code=1).out
-            assert "#tombstones" in commands.run(*QUERY, code=1).err
+            assert "a plain CQL scan of visits fails" in commands.run("doctor").out
+            assert commands.run(*QUERY).out == rows
+            commands.run("series", "--rebuild")
+            commands.run("apply", "--rebuild", "visits", "--yes")
 
             until(lambda: time.time() > deleted_at + 1, 10)  # Cassandra dates tombstones in seconds
             session.execute("ALTER TABLE visits WITH gc_grace_seconds = 0", timeout=60)
-            assert commands.run(*QUERY).out == rows
-
-            session.execute("ALTER TABLE visits WITH gc_grace_seconds = 864000", timeout=60)
-            session.execute("TRUNCATE visits", timeout=60)
-            commands.run("apply", "--rebuild", "visits", "--yes")
             assert [tuple(row) for row in session.execute("SELECT count, final FROM visits")] == [(1, True)]
-            assert "cannot be read" not in commands.run("doctor").out
+            assert "plain CQL scan" not in commands.run("doctor").out

@@ -342,11 +342,13 @@ def check_readability(session: Any, settings: Settings, catalog: Catalog) -> Ite
 
     lifetimes = {**table_lifetimes(catalog.pipelines, settings.sink), **{view.name: None for view in catalog.views}}
     for table in describe_tables(session, settings.cassandra.keyspace):
-        if table.name in lifetimes and (failure := find_read_failure(session, table, lifetimes[table.name])):
-            yield Advice(
-                "error", "tables", f"table {table.name} cannot be read: {failure}",
-                "queries, replays and rebuilds of it fail", TOMBSTONES_HINT,
-            )  # fmt: skip
+        failure = find_read_failure(session, table, lifetimes[table.name]) if table.name in lifetimes else None
+        if failure and failure.is_recoverable:
+            consequence = "fluvial reads it in smaller ranges, which is slower; other CQL clients must do the same"
+            yield Advice("warning", "tables", f"a plain CQL scan of {table.name} fails", consequence, TOMBSTONES_HINT)
+        elif failure:
+            problem = f"table {table.name} cannot be read: {failure.error}"
+            yield Advice("error", "tables", problem, "queries, replays and rebuilds of it fail", TOMBSTONES_HINT)
 
 
 def _findings(area: str, findings: list[Finding]) -> Iterator[Advice]:

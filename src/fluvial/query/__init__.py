@@ -4,8 +4,9 @@
 """
 
 from fluvial.parsing.timestamps import iso
+from fluvial.query.pages import Page
 from fluvial.query.plan import Position, Query, QueryError, QueryTable, TimeRange, key_text, parse_key, plan
-from fluvial.query.reader import Page, non_empty_tables, read, read_batches, read_latest, read_pages
+from fluvial.query.reader import non_empty_tables, read, read_batches, read_latest, read_pages
 from fluvial.query.tables import describe_table, describe_tables, known_keys, resolve, series
 
 __all__ = [

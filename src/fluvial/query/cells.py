@@ -7,7 +7,7 @@ own. tests/contract/test_query_internals.py verifies what this relies on.
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from importlib import import_module
 from typing import Any
@@ -52,6 +52,24 @@ class RawPage:
     rows: int
     body: bytes
     version: int
+
+    def split_rows(self) -> Iterator[list[bytes | None]]:
+        """Yield the cells of each row."""
+        at = 0
+        for _ in range(self.rows):
+            cells = []
+            for _ in self.columns:
+                start = at + 4
+                length = int.from_bytes(self.body[at:start], signed=True)
+                at = start + max(length, 0)
+                cells.append(self.body[start:at] if length >= 0 else None)
+            yield cells
+
+    def decode_rows(self) -> Iterator[tuple[Any, ...]]:
+        """Yield each row with the driver's values. `decoded` is much faster for whole columns."""
+        decoders = [driver_type.from_binary for _, driver_type in self.columns]
+        for cells in self.split_rows():
+            yield tuple(decode(cell, self.version) for decode, cell in zip(decoders, cells, strict=True))
 
 
 def decoded(pages: Sequence[RawPage], columns: Sequence[tuple[str, str]]) -> list[pa.Array]:

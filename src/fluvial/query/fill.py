@@ -15,8 +15,9 @@ import pyarrow.compute as pc
 from fluvial.columnar.arrow import UTC_MS, arrow_array
 from fluvial.columnar.records import I64
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_duration_ms
+from fluvial.query.pages import Page
 from fluvial.query.plan import ALL_TIME, Position, Query, QueryError, QueryTable, TimeRange, key_text
-from fluvial.query.reader import Page, schema_of
+from fluvial.query.reader import schema_of
 
 Method = Literal["null", "zero", "previous", "linear"]
 METHODS: tuple[Method, ...] = get_args(Method)

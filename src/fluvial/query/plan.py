@@ -157,6 +157,20 @@ class QueryTable:
         return (*(name for name, _ in self.key), *filter(None, [shard, self.bucket_column]))
 
     @property
+    def token_columns(self) -> tuple[str, ...]:
+        """The columns of the partition key in Cassandra's order."""
+        return self.layout.partition_key if self.layout else self.partition_columns
+
+    @property
+    def cql_token(self) -> str:
+        """The expression for the token of a row."""
+        return f"token({', '.join(map(protect_name, self.token_columns))})"
+
+    def with_primary_key(self, columns: Sequence[str] = ()) -> list[str]:
+        """Return some columns, followed by the other ones of the primary key."""
+        return list(dict.fromkeys((*columns, *self.token_columns, *self.clustering_columns)))
+
+    @property
     def clustering_columns(self) -> tuple[str, ...]:
         """All clustering columns."""
         return self.then if self.bucket is None else (self.time, *self.then)

@@ -1,7 +1,6 @@
 """Execute the queries of `fluvial.query.plan`: read buckets concurrently and return rows as Arrow, with limited memory."""
 
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, date, datetime, timedelta
 from itertools import islice
@@ -10,14 +9,15 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
-from cassandra import ConsistencyLevel
+from cassandra import ConsistencyLevel, ReadFailure
 
 from fluvial.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
 from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import arrow_array
-from fluvial.columnar.records import I64
 from fluvial.parsing.timestamps import EARLIEST, ms_from_datetime
-from fluvial.query.cells import RawPage, decoded, execute_raw
+from fluvial.query.cells import RawPage, decoded
+from fluvial.query.key_ranges import KeyRange
+from fluvial.query.pages import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS, Page
 from fluvial.query.plan import (
     Position,
     Query,
@@ -29,15 +29,14 @@ from fluvial.query.plan import (
     parse_key,
     plan,
 )
+from fluvial.query.table_reader import (
+    Selection,
+    TableReader,
+    list_partitions,
+    read_ahead,
+)
 from fluvial.query.tables import all_series, catalogues_of, find_seen_hours, no_answer
 
-PAGE_ROWS = 5_000
-AHEAD = 32
-# A query for a few rows probably finds them in its first partitions.
-AHEAD_WITH_LIMIT = 4
-# A batch is complete with this number of rows or bytes.
-BATCH_ROWS = 20_000
-BATCH_BYTES = 8 << 20
 # How far back `read_latest` searches: first where the newest rows of a live series are, then further. Beyond that, it relies
 # on the catalogue of series.
 RECENT_DAYS = 100
@@ -49,25 +48,6 @@ SAMPLED_SERIES = 1_000
 # The sink may store a row before it has updated the key's last hour in the catalogue.
 _CATALOGUE_MARGIN = timedelta(days=1)
 _ALL = 2**31 - 1
-
-
-@dataclass(frozen=True, slots=True)
-class Page:
-    """Some rows, at least one, and the position after them, from which `plan` continues with ``after``.
-
-    ``runs``: for each key with rows here, its number and the end of its rows.
-    """
-
-    batch: pa.RecordBatch
-    last: Position
-    runs: tuple[tuple[int, int], ...]
-
-    @classmethod
-    def of(cls, batch: pa.RecordBatch, key: I64, last_row: tuple[Any, ...]) -> "Page":
-        """Return the page of some rows; ``key`` has the number of each row's key."""
-        ends = np.append(np.flatnonzero(np.diff(key)) + 1, len(key))
-        runs = tuple(zip(key[ends - 1].tolist(), ends.tolist(), strict=True))
-        return cls(batch, Position(runs[-1][0], last_row), runs)
 
 
 @dataclass(frozen=True, slots=True)
@@ -173,7 +153,7 @@ def non_empty_tables(session: Any, tables: Sequence[QueryTable]) -> list[QueryTa
     """Return the tables that have any rows.
 
     Reads the rows of the series that was written last, according to the catalogue. To search the table itself could take too
-    long, because Cassandra aborts after 100,000 expired rows; this is only done for tables that are not in the catalogue.
+    long, because of its expired rows; this is only done for tables that are not in the catalogue.
 
     Raises:
         QueryError: Cassandra does not answer.
@@ -187,9 +167,8 @@ def _has_rows(session: Any, table: QueryTable) -> bool:
         some = islice(all_series(session, table.keyspace, table=table.name, page=SAMPLED_SERIES), SAMPLED_SERIES)
         seen = [(last, text) for text, _, last in some if last is not None]
     if not seen:
-        cql = f"SELECT {protect_name(table.time or table.then[0])} FROM {table.cql_name} LIMIT 1"  # noqa: S608 — identifiers quoted
         try:
-            return session.execute(cql).one() is not None
+            return bool(list_partitions(session, table, 1))
         except DRIVER_ERRORS as e:
             raise no_answer(table.name, e) from None
     last, text = max(seen)
@@ -201,29 +180,6 @@ def schema_of(query: Query) -> pa.Schema:
     """Return the Arrow schema of a query's rows."""
     kinds = query.table.arrow_types
     return pa.schema([(name, kinds[name]) for name in query.columns])
-
-
-def pages_ahead(
-    send: Callable[[tuple[Any, ...]], Any], arguments: Iterable[tuple[Any, ...]], ahead: int
-) -> Iterator[tuple[tuple[Any, ...], list[Any]]]:
-    """Yield the pages of several SELECTs in order, with their arguments, while ``ahead`` of them are running.
-
-    ``send`` returns a driver's future. While one page is processed, the next one of the same SELECT is fetched.
-
-    Raises:
-        DRIVER_ERRORS: Cassandra does not answer.
-    """
-    waiting = iter(arguments)
-    pending = deque((a, send(a)) for a in islice(waiting, ahead))
-    while pending:
-        given, future = pending.popleft()
-        rows = future.result().current_rows
-        pending.extend((a, send(a)) for a in islice(waiting, 1))
-        while future.has_more_pages:
-            future.start_fetching_next_page()
-            yield given, rows
-            rows = future.result().current_rows
-        yield given, rows
 
 
 def _level(consistency: str | None) -> int | None:
@@ -238,24 +194,25 @@ def _level(consistency: str | None) -> int | None:
 
 def _parts(session: Any, query: Query, level: int | None, ahead: int) -> Iterator[_Part]:
     """Yield the pages of all partitions in order."""
-    statement = prepare_cached(session, query.cql)
     if query.limit:
         ahead = min(ahead, max(query.limit, AHEAD_WITH_LIMIT))
 
-    def send(arguments: tuple[Any, ...]) -> Any:
-        key, bucket, span, most = arguments
-        # The driver takes a naive datetime as UTC.
-        bounds = tuple(t.astimezone(UTC).replace(tzinfo=None) for t in (span.begin, span.end))
-        bound = statement.bind(query.keys[key] if bucket is None else (*query.keys[key], bucket, *bounds, most))
-        bound.fetch_size = min(PAGE_ROWS, most)
-        if level is not None:
-            bound.consistency_level = level
-        return execute_raw(session, bound)
+    readers = {
+        limit: TableReader(session, Selection(query.table, query.fetched, order=query.order, limit=limit, level=level))
+        for limit in {query.limit or _ALL, _ALL}
+    }
 
-    for (key, bucket, _, _), pages in pages_ahead(send, _reads(session, query, level), ahead):
-        for page in pages:
-            if page.rows:
-                yield _Part(key, bucket, page)
+    def start(partition: tuple[int, date | None, TimeRange, int]) -> Iterator[RawPage]:
+        key, bucket, span, limit = partition
+        if bucket is None:
+            return readers[limit].read(KeyRange(query.keys[key]))
+        begin = ms_from_datetime(span.begin)
+        end = ms_from_datetime(span.end)
+        return readers[limit].read(KeyRange((*query.keys[key], bucket), begin=begin, end=end))
+
+    for (key, bucket, _, _), page in read_ahead(start, _reads(session, query, level), ahead):
+        if page.rows:
+            yield _Part(key, bucket, page)
 
 
 def _reads(session: Any, query: Query, level: int | None) -> Iterator[tuple[int, date | None, TimeRange, int]]:
@@ -315,7 +272,10 @@ def _existing(session: Any, query: Query, buckets: Iterable[date], level: int | 
         bound = statement.bind((*query.keys[0], probed))
         if level is not None:
             bound.consistency_level = level
-        existing = {row[0].date() for row in session.execute(bound)}
+        try:
+            existing = {row[0].date() for row in session.execute(bound)}
+        except ReadFailure:  # one of them begins with too many tombstones
+            existing = set(probed)
         yield from (b for b in probed if b in existing)
 
 

@@ -12,12 +12,19 @@ from typing import Any, Literal
 
 import pyarrow as pa
 from cassandra import ReadFailure
+from cassandra.metadata import Murmur3Token
 
 from fluvial.cassandra import DRIVER_ERRORS, prepare_cached
 from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import UTC_MS, key_value
 from fluvial.columnar.view_layout import FIRST_MS, LAST_MS, PARTITION, ROW_ID, ViewLayout
+from fluvial.query.key_ranges import KeyRange
 from fluvial.query.plan import DAY_MS, NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
+from fluvial.query.table_reader import (
+    Selection,
+    TableReader,
+    list_partitions,
+)
 
 # The hours of a view's series cover only the times in this range (epoch ms). Rows with null and infinite times are outside of it,
 # in the first and the last possible bucket. A series that has only those has its first hour after its last.
@@ -101,10 +108,9 @@ def resolve(tables: Sequence[QueryTable], base: str, span: TimeRange, max_points
 
 def known_keys(session: Any, table: QueryTable, count: int = 5) -> list[tuple[str, ...]]:
     """Return some existing keys, for an error message; none if Cassandra does not answer."""
-    names = ", ".join(protect_name(c) for c in table.partition_columns)
     try:
-        rows = session.execute(f"SELECT DISTINCT {names} FROM {table.cql_name} LIMIT {KNOWN_PARTITIONS}")  # noqa: S608 — identifiers quoted
-        return list(dict.fromkeys(tuple(str(v) for v in tuple(row)[: len(table.key)]) for row in rows))[:count]
+        rows = list_partitions(session, table, KNOWN_PARTITIONS)
+        return list(dict.fromkeys(tuple(str(v) for v in row[: len(table.key)]) for row in rows))[:count]
     except DRIVER_ERRORS:
         return []
 
@@ -260,21 +266,21 @@ def all_series(
 
 def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[str]:
     """Yield the keys of a view without a time. The catalogue lacks them: it would double their writes, and keep deleted ones."""
-    names = ", ".join(map(protect_name, table.partition_columns))
-    cql = f"SELECT DISTINCT {names} FROM {table.cql_name}"  # noqa: S608 (quoted)
     if not table.key:
-        yield from ("" for _ in session.execute(f"{cql} LIMIT 1") if after is None)
+        yield from ("" for _ in list_partitions(session, table, 1) if after is None)
         return
-    start: list[Any] = []
+    key_range = KeyRange()
     if after is not None:
         parts = parse_key(after)
         if len(parts) != len(table.key):
             raise QueryError(f"{after!r} is not a key of {table.name}", hint="continue after a listed key")
         start = [key_value(text, kind, name) for text, (name, kind) in zip(parts, table.key, strict=True)]
-        cql += f" WHERE token({names}) > token({', '.join('?' * len(start))})"
-    bound = prepare_cached(session, cql).bind(start)
-    bound.fetch_size = _PAGE_ROWS
-    yield from map(key_text, session.execute(bound))
+        # The driver encodes the key for a statement, which need not be sent.
+        where = " AND ".join(f"{protect_name(name)} = ?" for name in table.partition_columns)
+        statement = prepare_cached(session, f"SELECT {ROW_ID} FROM {table.cql_name} WHERE {where}")  # noqa: S608 (quoted)
+        key_range = key_range.after_token(Murmur3Token.hash_fn(statement.bind(start).routing_key))
+    selection = Selection(table, table.partition_columns, page_rows=_PAGE_ROWS, is_distinct=True)
+    yield from map(key_text, TableReader(session, selection).read_rows(key_range))
 
 
 def find_seen_hours(session: Any, table: QueryTable, key: Sequence[Any]) -> tuple[datetime, datetime] | None:

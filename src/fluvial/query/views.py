@@ -5,25 +5,29 @@ in the order in which Cassandra stores the rows of a key. That order merges shar
 """
 
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 from datetime import date
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.cassandra import prepare_cached
-from fluvial.cassandra.names import protect_name
-from fluvial.columnar.records import Mask
 from fluvial.columnar.view_layout import EXACT, FIRST_MS, LAST_MS, NULL_KEY, PARTITION, ROW_ID
 from fluvial.columnar.view_values import key_cells, read_values
 from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.query.cells import RawPage, decoded, execute_raw, time_bound
+from fluvial.query.cells import RawPage, decoded, time_bound
+from fluvial.query.key_ranges import KeyRange
+from fluvial.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, Page
 from fluvial.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
-from fluvial.query.reader import AHEAD_WITH_LIMIT, BATCH_BYTES, PAGE_ROWS, Page, pages_ahead
+from fluvial.query.table_reader import (
+    PAGE_ROWS,
+    Selection,
+    TableReader,
+    read_ahead,
+)
 from fluvial.query.tables import find_seen_hours
 
 RANK = "fluvial_rank"
-FIRST_TOKEN = -(1 << 63)
 _KEY_NUMBER = "fluvial_key"
 # In the last row of a shard's page, the number of the shard; otherwise −1.
 _ENDED_SHARD = "fluvial_ended"
@@ -32,19 +36,25 @@ _ORDER = (RANK, PARTITION, ROW_ID)
 _LEAST_PAGE_ROWS = 100
 
 
-def scan_cells(
-    session: Any, table: QueryTable, columns: Sequence[str], token: int = FIRST_TOKEN, level: int | None = None
-) -> Iterator[pa.Table]:
-    """Yield some cells of all rows of a view from a token on, page by page, with their tokens as `RANK`.
+def scan_cells(session: Any, table: QueryTable, columns: Sequence[str]) -> Iterator[pa.Table]:
+    """Yield some cells of all rows of a view, with their tokens as `RANK`, in pages that may be empty.
 
     Raises:
         DRIVER_ERRORS: Cassandra does not answer.
     """
-    assert table.layout is not None
-    row_token = f"token({_join_names(table.layout.partition_key)})"
-    cql = f"SELECT {_join_names(columns)}, {row_token} AS {RANK} FROM {table.cql_name} WHERE {row_token} >= ?"  # noqa: S608 (quoted)
-    for page in _follow_pages(_send(session, cql, [token], PAGE_ROWS, level)):
-        yield _decode(table, page, [*columns, RANK])
+    return _scan(session, Selection(table, columns), None)
+
+
+def _scan(session: Any, selection: Selection, position: Sequence[int] | None) -> Iterator[pa.Table]:
+    table = selection.table
+    fetched = table.with_primary_key(selection.columns)
+    reader = TableReader(session, replace(selection, columns=fetched, expressions=[f"{table.cql_token} AS {RANK}"]))
+    ranges = [KeyRange()]
+    if position is not None:
+        token, *row = position
+        ranges = [*KeyRange().at_token(token).after_row(reader.clustering, row), KeyRange().after_token(token)]
+    for page in reader.read(*ranges):
+        yield _decode(table, page, [*fetched, RANK]).select([*selection.columns, RANK])
 
 
 class ViewReader:
@@ -54,13 +64,15 @@ class ViewReader:
         assert query.table.layout is not None
         self._session = session
         self._query = query
-        self._level = level
         self._ahead = min(ahead, max(query.limit, AHEAD_WITH_LIMIT)) if query.limit else ahead
         self._layout = layout = query.table.layout
         self._keys = key_cells(layout, query.keys)
         self._is_reversed = query.order == "oldest" and layout.time is not None
         needed = {*query.columns, *layout.key, *layout.clustering, EXACT}
         self._fetched = [name for name in layout.cql_types if name in needed]
+        page_rows = min(PAGE_ROWS, max(query.limit or PAGE_ROWS, _LEAST_PAGE_ROWS))
+        self._selection = Selection(query.table, self._fetched, order=query.order, page_rows=page_rows, level=level)
+        self._reader = TableReader(session, self._selection)
 
     def read_pages(self, batch_rows: int) -> Iterator[Page]:
         """Yield the rows in order, about ``batch_rows`` at a time.
@@ -69,7 +81,7 @@ class ViewReader:
             DRIVER_ERRORS: Cassandra does not answer.
         """
         left = self._query.limit or None
-        selected = (self._select(number, cells) for number, cells in self._read_cells())
+        selected = (self._select(number, cells) for number, cells in self._read_cells() if len(cells))
         for cells in _gather(selected, min(batch_rows, left or batch_rows)):
             cells = cells.slice(0, left)
             last_row = tuple(cells[name][-1].as_py() for name in _ORDER)
@@ -84,36 +96,42 @@ class ViewReader:
         """Yield ranked cells in order, with the number of their key."""
         query = self._query
         if self._layout.time is None and not self._keys[0]:
-            token = query.after.row[0] if query.after else FIRST_TOKEN
-            for cells in scan_cells(self._session, query.table, self._fetched, token, self._level):
+            for cells in _scan(self._session, self._selection, query.after.row if query.after else None):
                 yield 0, cells
         elif self._layout.shards:
-            for number, values in self._list_partitions():
-                futures = [self._request((number, (shard, *values))) for shard in range(self._layout.shards)]
-                for cells in self._merge([map(self._rank, _follow_pages(future)) for future in futures]):
+            for number, ranges in self._list_partitions():
+                shards = [self._read_shard(shard, ranges) for shard in range(self._layout.shards)]
+                for cells in self._merge(shards):
                     yield number, cells
         else:
-            for (number, _), (page,) in pages_ahead(self._request, self._list_partitions(), self._ahead):
+            pages = read_ahead(lambda request: self._reader.read(*request[1]), self._list_partitions(), self._ahead)
+            for (number, _), page in pages:
                 if page.rows:
                     yield number, self._rank(page)
 
-    def _list_partitions(self) -> Iterator[tuple[int, tuple[Any, ...]]]:
-        """Yield for each partition the number of its key, and the parameters of its statement but for the shard."""
+    def _list_partitions(self) -> Iterator[tuple[int, list[KeyRange]]]:
+        """Yield for each partition the number of its key, and the ranges after the query's position. They lack the shard."""
         query = self._query
+        clustering = self._reader.clustering
         for number in range(query.after.key if query.after else 0, len(self._keys)):
             key = self._keys[number]
+            position = query.after.row if query.after and query.after.key == number else None
             if self._layout.time is None:
-                yield number, key
+                yield number, KeyRange(key).after_row(clustering, position[1:]) if position else [KeyRange(key)]
                 continue
+            time_type = self._layout.cql_types[self._layout.time]
             begin = ms_from_datetime(query.range.begin)
             end = LAST_MS + 1 if query.range.end == ALL_TIME.end else ms_from_datetime(query.range.end)
-            if query.after and query.after.key == number:
-                time_ms = -query.after.row[0]
+            last_row = None
+            if position:
+                time_ms = -position[0]
                 begin = time_ms if self._is_reversed else begin
                 end = end if self._is_reversed else time_ms + 1
-            bounds = [time_bound(bound, self._layout.cql_types[self._layout.time]) for bound in (begin, end)]
+                last_row = (time_bound(time_ms, time_type), *position[1:]) if begin < end else None
             for bucket in self._list_buckets(key, begin, end):
-                yield number, (*key, bucket, *bounds)
+                times = KeyRange((*key, bucket), begin=time_bound(begin, time_type), end=time_bound(end, time_type))
+                yield number, times.after_row(clustering, last_row) if last_row else [times]
+                last_row = None  # it can only be in the first bucket
 
     def _list_buckets(self, key: tuple[Any, ...], begin: int, end: int) -> Iterator[date]:
         ranges = [(begin, end)]
@@ -130,15 +148,9 @@ class ViewReader:
         buckets = numbers.astype(unit)
         return (bucket.item() for bucket in (buckets if self._is_reversed else buckets[::-1]))
 
-    def _request(self, partition: tuple[Any, ...]) -> Any:
-        table = self._query.table
-        where = " AND ".join(f"{protect_name(name)} = ?" for name in table.partition_columns)
-        if table.time:
-            time = protect_name(table.time)
-            where += f" AND {time} >= ? AND {time} < ? ORDER BY {time} {'ASC' if self._is_reversed else 'DESC'}"
-        cql = f"SELECT {_join_names(self._fetched)} FROM {table.cql_name} WHERE {where}"  # noqa: S608 (quoted)
-        page_rows = min(PAGE_ROWS, max(self._query.limit or PAGE_ROWS, _LEAST_PAGE_ROWS))
-        return _send(self._session, cql, partition[1], page_rows, self._level)
+    def _read_shard(self, shard: int, ranges: Sequence[KeyRange]) -> Iterator[pa.Table]:
+        pages = self._reader.read(*(replace(part, partition=(shard, *(part.partition or ()))) for part in ranges))
+        return (self._rank(page) for page in pages if page.rows)
 
     def _rank(self, page: RawPage) -> pa.Table:
         cells = _decode(self._query.table, page, self._fetched)
@@ -167,42 +179,14 @@ class ViewReader:
             due = [int(ended[last])]
 
     def _select(self, number: int, cells: pa.Table) -> pa.Table:
-        """Return the rows that follow the query's position, and have exactly the key with this number."""
-        after = self._query.after
-        is_selected = (
-            self._follows(cells, after.row) if after and after.key == number else np.ones(len(cells), np.bool_)
-        )
+        """Return the rows that have exactly the key with this number."""
+        is_selected = np.ones(len(cells), np.bool_)
         for name, part in zip(self._layout.key, self._query.keys[number], strict=False):
             # Null shares its partition with false, or with the least value. Only as a text can it not be told from that.
             if part is False or (part == NULL_KEY and self._layout.cql_types[name] != "text"):
                 values = read_values(self._layout, cells.select([name, EXACT]), [name])[name]
                 is_selected &= np.asarray(values.is_null()) == (part == NULL_KEY)
         return cells.append_column(_KEY_NUMBER, [np.full(len(cells), number)]).filter(pa.array(is_selected))
-
-    def _follows(self, cells: pa.Table, position: Sequence[int]) -> Mask:
-        follows = np.zeros(len(cells), np.bool_)
-        is_equal = ~follows
-        for name, value in zip(_ORDER, position, strict=True):
-            column = cells[name].to_numpy()
-            follows |= is_equal & (column < value if self._is_reversed else column > value)
-            is_equal &= column == value
-        return follows
-
-
-def _join_names(names: Iterable[str]) -> str:
-    return ", ".join(map(protect_name, names))
-
-
-def _send(session: Any, cql: str, values: Sequence[Any], page_rows: int, level: int | None) -> Any:
-    bound = prepare_cached(session, cql).bind(values)
-    bound.fetch_size = page_rows
-    if level is not None:
-        bound.consistency_level = level
-    return execute_raw(session, bound)
-
-
-def _follow_pages(future: Any) -> Iterator[RawPage]:
-    return (page for _, (page,) in pages_ahead(lambda _: future, [()], 1) if page.rows)
 
 
 def _decode(table: QueryTable, page: RawPage, columns: Sequence[str]) -> pa.Table:

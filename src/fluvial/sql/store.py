@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import date
+from functools import cache
 from itertools import groupby, islice
 from typing import Any, Protocol
 from zlib import crc32
@@ -16,7 +17,17 @@ from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import UTC_MS, arrow_array
 from fluvial.query import Page, Query, QueryError, QueryTable, describe_tables, key_text, read_pages
 from fluvial.query.cells import RawPage, decoded, execute_raw, time_bound
-from fluvial.query.reader import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS, PAGE_ROWS, pages_ahead
+from fluvial.query.key_ranges import FIRST_TOKEN, KeyRange
+from fluvial.query.pages import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS
+from fluvial.query.table_reader import (
+    ABORTED_READS,
+    PAGE_ROWS,
+    Selection,
+    TableReader,
+    follow_pages,
+    list_partitions,
+    read_ahead,
+)
 from fluvial.query.tables import CATALOGUE, SHARDS, all_series, catalogues_of, no_answer
 
 SERIES_SCHEMA = pa.schema([("key", pa.string()), ("first_seen", UTC_MS), ("last_seen", UTC_MS)])
@@ -99,11 +110,14 @@ class CassandraStore:
 
     def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
         """Yield some cells of all rows of a view, in the order of their tokens."""
-        from fluvial.query.views import FIRST_TOKEN, RANK, scan_cells  # loads DuckDB
+        from fluvial.query.views import RANK, scan_cells  # loads DuckDB
 
+        share = 0.0
         with _answered(table.name):
             for cells in scan_cells(self._session, table, columns):
-                yield cells, (cells[RANK][-1].as_py() - FIRST_TOKEN) / 2**64
+                if len(cells):
+                    share = (cells[RANK][-1].as_py() - FIRST_TOKEN) / 2**64
+                yield cells, share
 
     def series(self, table: QueryTable, selection: SeriesFilter) -> Iterator[pa.Table]:
         """Yield series from the catalogue, shard by shard; from the table itself if the catalogue has none of it."""
@@ -128,15 +142,21 @@ class CassandraStore:
 
     def count(self, table: QueryTable, partitions: Sequence[Partitions]) -> int:
         """Return the number of rows in the partitions of the first keys."""
+        ranges = [_key_range(table, group, group.keys[:1]) for group in partitions]
         with _answered(table.name):
-            statement = prepare_cached(self._session, _select(table, "count(*)", None))
-            futures = [self._session.execute_async(statement.bind(_values(table, p, p.keys[:1]))) for p in partitions]
-            return sum(future.result().one()[0] for future in futures)
+            counter = TableReader(self._session, Selection(table, (), ["count(*)"], recovers=False))
+            try:
+                answers = [counter.read_rows(key_range) for key_range in ranges]
+                return sum(count for answer in answers for (count,) in answer)
+            except ABORTED_READS:
+                reader = TableReader(self._session, Selection(table, table.with_primary_key()))
+                return sum(page.rows for _, page in read_ahead(reader.read, ranges, AHEAD))
 
     def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
         """Yield the rows of some partitions, of which `AHEAD` requests are read at a time."""
         table = reading.table
-        regular = [name for name in reading.columns if name not in table.partition_columns] or [table.time]
+        needed = dict.fromkeys((*reading.columns, *table.clustering_columns))
+        regular = [name for name in needed if name not in table.partition_columns] or [table.time]
         read_partitions = read_rows = 0
 
         def requests() -> Iterator[tuple[Partitions, Sequence[tuple[Any, ...]]]]:
@@ -148,20 +168,21 @@ class CassandraStore:
                         break
                     yield group, some
 
-        def send(request: tuple[Any, ...]) -> Any:
+        @cache
+        def open_reader(varying: str | None) -> TableReader:
+            return TableReader(self._session, Selection(table, [*regular, *filter(None, [varying])]))
+
+        def send(request: tuple[Partitions, Sequence[tuple[Any, ...]]]) -> Iterator[RawPage]:
             group, keys = request
             varying = table.partition_columns[group.varying] if len(keys) > 1 else None
-            names = ", ".join(map(protect_name, [*regular, *filter(None, [varying])]))
-            bound = prepare_cached(self._session, _select(table, names, varying)).bind(_values(table, group, keys))
-            bound.fetch_size = PAGE_ROWS
-            return execute_raw(self._session, bound)
+            return open_reader(varying).read(_key_range(table, group, keys))
 
         # By the key column that the pages have, if any.
         waiting: dict[int | None, list[tuple[tuple[Any, ...], RawPage]]] = {}
         rows = size = 0
         previous = None
         with _answered(table.name):
-            for request, (page,) in pages_ahead(send, requests(), AHEAD_WITH_LIMIT if reading.stops_early else AHEAD):
+            for request, page in read_ahead(send, requests(), AHEAD_WITH_LIMIT if reading.stops_early else AHEAD):
                 group, keys = request
                 completed = 0 if request is previous else len(keys)
                 previous, read_partitions, read_rows = request, read_partitions + completed, read_rows + page.rows
@@ -187,7 +208,7 @@ class CassandraStore:
                 texts = list(in_shard)
                 reads += [(shard, texts[at : at + most]) for at in range(0, len(texts), most)]
 
-        def send(request: tuple[Any, ...]) -> Any:
+        def send(request: tuple[Any, ...]) -> Iterator[RawPage]:
             catalogue, *values = request
             statement = prepare_cached(
                 self._session,
@@ -196,19 +217,17 @@ class CassandraStore:
             )
             bound = statement.bind((table.name, *values))
             bound.fetch_size = PAGE_ROWS
-            return execute_raw(self._session, bound)
+            return follow_pages(execute_raw(self._session, bound))
 
         catalogues = catalogues_of(self._session, self._keyspace)
-        answers = pages_ahead(send, ((catalogue, *read) for read in reads for catalogue in catalogues), AHEAD)
+        answers = read_ahead(send, ((catalogue, *read) for read in reads for catalogue in catalogues), AHEAD)
         for _, of_shard in groupby(answers, lambda answer: answer[0][1] if selection.keys is None else None):
-            pages = [page for _, (page,) in of_shard]
+            pages = [page for _, page in of_shard]
             yield pa.Table.from_arrays(decoded(pages, _CATALOGUE_COLUMNS), schema=SERIES_SCHEMA)
 
     def _unlisted_series(self, table: QueryTable) -> pa.Table:
         """Return the series of a table that no sink writes, such as the side table of a replay."""
-        names = ", ".join(map(protect_name, table.partition_columns))
-        cql = f"SELECT DISTINCT {names} FROM {table.cql_name} LIMIT {MAX_UNLISTED_PARTITIONS + 1}"  # noqa: S608 (quoted)
-        partitions = [tuple(row) for row in self._session.execute(cql)]
+        partitions = list_partitions(self._session, table, MAX_UNLISTED_PARTITIONS + 1)
         if len(partitions) > MAX_UNLISTED_PARTITIONS:
             raise QueryError(
                 f"{table.name} is not in the catalogue of series", hint=f"fluvial series {table.name} --rebuild"
@@ -235,20 +254,14 @@ def _shard_of(text: str) -> int:
     return crc32(text.encode()) % SHARDS
 
 
-def _select(table: QueryTable, columns: str, varying: str | None) -> str:
-    conditions = [f"{protect_name(name)} {'IN' if name == varying else '='} ?" for name in table.partition_columns]
-    if table.bucket is not None:
-        conditions += [f"{protect_name(table.time)} {operator} ?" for operator in (">=", "<")]
-    return f"SELECT {columns} FROM {table.cql_name} WHERE {' AND '.join(conditions)}"  # noqa: S608 (quoted)
-
-
-def _values(table: QueryTable, group: Partitions, keys: Sequence[tuple[Any, ...]]) -> list[Any]:
+def _key_range(table: QueryTable, group: Partitions, keys: Sequence[tuple[Any, ...]]) -> KeyRange:
     values = list(keys[0])
     if len(keys) > 1:
-        values[group.varying] = [key[group.varying] for key in keys]
+        values[group.varying] = sorted({key[group.varying] for key in keys})
     if group.bucket is None:
-        return values
-    return [*values, group.bucket, *(time_bound(ms, table.cell_types[table.time]) for ms in (group.begin, group.end))]
+        return KeyRange(tuple(values))
+    begin, end = (time_bound(ms, table.cell_types[table.time]) for ms in (group.begin, group.end))
+    return KeyRange((*values, group.bucket), begin=begin, end=end)
 
 
 def _decode(
@@ -264,4 +277,4 @@ def _decode(
     for part, (name, kind) in enumerate(table.key):
         if name in reading.columns and name not in columns:
             columns[name] = arrow_array([key[part] for key, _ in pages], kind).take(page_of_row)
-    return pa.record_batch(columns)
+    return pa.record_batch(columns).select([name for name in columns if name in reading.columns] or names[:1])

@@ -124,6 +124,8 @@ class _TableScan(Scan):
         for cells, share in self._source.store.scan(self._source.table, self._columns):
             advance(share - done)
             done = share
+            if not len(cells):
+                continue
             rows += len(cells)
             self._estimate = rows / share
             yield from cells.to_batches()

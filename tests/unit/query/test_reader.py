@@ -16,6 +16,7 @@ from cassandra.util import Date
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import (
     Position,
     Query,
@@ -28,6 +29,7 @@ from fluvial.query import (
     read_latest,
     read_pages,
     reader,
+    table_reader,
 )
 from fluvial.query.cells import RawPage
 
@@ -67,8 +69,10 @@ class Fake:
         self.prepared += 1
         return Statement(cql)
 
-    def execute(self, bound: "Bound") -> list[tuple[Any]]:
+    def execute(self, bound: "Bound", timeout: float = 10) -> list[tuple[Any]]:
         """Return which of some days have rows."""
+        if self.fails:
+            raise OperationTimedOut("simulated")
         self.levels.add(bound.consistency_level)
         self.sent.append(bound.values)
         key, days = bound.values
@@ -83,7 +87,7 @@ class Fake:
         found = [
             dict(zip(("sensor_id", "at", "id", "value"), row, strict=True))
             for row in self.rows
-            if row[0] == key and row[1].date() == bucket and begin <= row[1].replace(tzinfo=None) < end
+            if row[0] == key and row[1].date() == bucket and begin <= ms_from_datetime(row[1]) < end
         ]
         found.sort(key=lambda r: r["id"], reverse=not newest)
         found.sort(key=lambda r: r["at"], reverse=newest)
@@ -146,7 +150,7 @@ def _raw(monkeypatch: pytest.MonkeyPatch) -> None:
         session.fetch_sizes.add(bound.fetch_size)
         return Future(session, bound.cql, bound.values)
 
-    monkeypatch.setattr(reader, "execute_raw", execute)
+    monkeypatch.setattr(table_reader, "execute_raw", execute)
 
 
 def rows_of(table: pa.Table) -> list[Row]:
@@ -253,7 +257,7 @@ def test_continuing_within_the_same_time_reads_whole_pages() -> None:
     fake = Fake([("a", BEGIN, f"{i:03}", float(i)) for i in range(100)])
     query = plan(TABLE, [["a"]], SPAN, limit=1, after=Position(0, (BEGIN, "050")))
     assert read(fake, query).column("id").to_pylist() == ["051"]
-    assert fake.fetch_sizes == {reader.PAGE_ROWS}
+    assert fake.fetch_sizes == {table_reader.PAGE_ROWS}
 
 
 @pytest.mark.parametrize(("days", "most"), [(0, 5), (90, 100), (1_000, 170)])

@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 from cassandra.concurrent import execute_concurrent_with_args
-from cassandra.query import SimpleStatement
 
 from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import key_value
@@ -27,13 +26,16 @@ from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
 from fluvial.query import QueryTable, key_text, parse_key
+from fluvial.query.table_reader import (
+    Selection,
+    read_ahead,
+)
 from fluvial.query.tables import all_series, catalogues_of
 from fluvial.sinks.rows import time_buckets
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired, select_partitions
 from fluvial.sinks.series_catalogue import delete_series
 
 CONCURRENCY = 64
-PAGE_ROWS = 5_000
 ALERTS = "alerts"
 DAY_MS = 86_400_000
 # The last day that Python's dates can hold.
@@ -154,12 +156,9 @@ class SubjectTables:
         position = _key_names(table).index(self._subject.field)
         partitions = select_partitions(self._session, table, times)
         rows.keys = {key for key in partitions if str(key[position]) in self._subject.ids}
-        where = [f"{protect_name(name)} = ?" for name in table.partition_columns] + times.conditions(table)
-        statement = self._session.prepare(
-            f"SELECT {protect_name(table.time)}, {_write_time(table)} FROM {table.cql_name} WHERE {' AND '.join(where)}"  # noqa: S608 (quoted)
-        )
-        for _, result in execute_concurrent_with_args(self._session, statement, list(rows.keys), CONCURRENCY):
-            for moment, written in result:
+        selection = Selection(table, table.clustering_columns, [_write_time(table)])
+        for _, page in read_ahead(partial(times.read_pages, self._session, selection), rows.keys, CONCURRENCY):
+            for moment, *_, written in page.decode_rows():
                 rows.add(moment, written)
         return rows
 
@@ -167,9 +166,7 @@ class SubjectTables:
         rows = TableRows(table)
         primary_key = [*table.partition_columns, *table.clustering_columns]
         names = list(dict.fromkeys([*primary_key, table.time, *(["pipeline"] if table.name == ALERTS else [])]))
-        selection = ", ".join([*map(protect_name, names), _write_time(table)])
-        cql = f"SELECT {selection} FROM {table.cql_name}{times.filter(table)}"  # noqa: S608 (quoted)
-        for *values, written in self._session.execute(SimpleStatement(cql, fetch_size=PAGE_ROWS)):
+        for *values, written in times.read_rows(self._session, Selection(table, names, [_write_time(table)])):
             row = dict(zip(names, values, strict=True))
             if self._owns(table, row):
                 if table.bucket is None:

@@ -8,7 +8,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.cassandra import DRIVER_ERRORS
-from fluvial.cassandra.names import protect_name
 from fluvial.columnar.records import EARLIEST_MS, I64
 from fluvial.correct.replay.ranges import WindowRange
 from fluvial.correct.replay.table_scan import scan_rows
@@ -17,6 +16,11 @@ from fluvial.log.versions import generation_of
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import describe_tables
+from fluvial.query.key_ranges import KeyRange
+from fluvial.query.table_reader import (
+    Selection,
+    TableReader,
+)
 from fluvial.query.tables import no_answer, stored_layouts
 from fluvial.query.view_versions import VERSION, scan_versions
 
@@ -79,9 +83,10 @@ class StoredRows:
         """Return the length of one row's window; None if the table is empty or missing."""
         if name not in self._tables:
             return None
-        table = f"{protect_name(self._keyspace)}.{protect_name(name)}"
+        table = self._tables[name]
+        selection = Selection(table, table.with_primary_key(["window_start", "window_end"]), limit=1)
         try:
-            row = self.session.execute(f"SELECT window_start, window_end FROM {table} LIMIT 1").one()  # noqa: S608 — quoted
+            row = next(TableReader(self.session, selection).read_rows(KeyRange()), None)
         except DRIVER_ERRORS as e:
             raise no_answer(name, e) from None
         return None if row is None else ms_from_datetime(row[1] or row[0]) - ms_from_datetime(row[0])

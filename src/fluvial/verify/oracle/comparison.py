@@ -456,6 +456,8 @@ def bits(value: Any) -> Any:
 WRITETIME = "writetime"
 PAGE_ROWS = 2_000
 KEYS_PAGE_ROWS = 10_000
+# Each null that fluvial 0.3 wrote is a tombstone, and Cassandra aborts a page after 100,000.
+PAGE_CELLS = 80_000
 TIMEOUT_SECONDS = 60.0
 # The contacted node returns only its own data. The driver has no name for this consistency level.
 NODE_LOCAL = 11
@@ -516,7 +518,7 @@ class TableReader:
         from cassandra.query import SimpleStatement
 
         statement = SimpleStatement(query) if isinstance(query, str) else query.bind(parameters)
-        statement.fetch_size = page
+        statement.fetch_size = min(page, PAGE_CELLS // len(self._columns))
         if self._consistency is not None:
             statement.consistency_level = self._consistency
         yield from self._session.execute(statement, timeout=TIMEOUT_SECONDS, host=self._host)
