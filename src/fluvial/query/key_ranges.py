@@ -32,6 +32,7 @@ INTEGER_DOMAINS = {
 }
 # From an hour to 60 years.
 _AGES_MS = tuple(3_600_000 << power for power in range(20))
+_SEQUENTIAL_IDS = tuple(1 << bits for bits in range(20, 60, 4))
 _SMALL_NUMBERS = (*range(16), *(16 << power for power in range(8)))
 
 
@@ -136,8 +137,10 @@ def _cut_evenly(values: range) -> list[int]:
 
 
 def _guess_cuts(cql_type: str, now_ms: int) -> Iterable[int]:
-    """Return cuts between the usual values of a type: times are near the present, and Kafka's partitions are few."""
+    """Return cuts between the usual values of a type: recent times, ids that are hashes or offsets, and Kafka's partitions."""
     if cql_type in ("timestamp", "date"):
         times = [now_ms + _AGES_MS[-1], now_ms + _AGES_MS[0], *(now_ms - age for age in _AGES_MS)]
         return (time_bound(time_ms, cql_type) for time_ms in times)
+    if cql_type == "bigint":
+        return (*_cut_evenly(INTEGER_DOMAINS[cql_type]), *_SEQUENTIAL_IDS)
     return _SMALL_NUMBERS if cql_type == "int" else ()
