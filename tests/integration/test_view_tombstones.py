@@ -1,5 +1,6 @@
 """Sparse and queue-like views stay readable with Cassandra's default limit of 100,000 tombstones."""
 
+import asyncio
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 
@@ -9,6 +10,8 @@ from cassandra import ReadFailure, WriteTimeout
 
 from fluvial.api.reader import SelectSession
 from fluvial.query import describe_table, known_keys, plan, read, read_latest, read_pages, series
+from fluvial.sinks.tables import prepare_insert, view_target
+from support.bulk_loads import stream_row_deletions
 from support.view_deployments import deployed_views
 
 pytestmark = [pytest.mark.integration]
@@ -26,8 +29,7 @@ CREATE MATERIALIZED VIEW by_id AS SELECT id, queue FROM jobs WHERE status = 'ope
 CREATE MATERIALIZED VIEW by_queue WITH (key = 'queue') AS SELECT id, queue FROM jobs WHERE status = 'open';
 CREATE MATERIALIZED VIEW by_time WITH (key = 'queue') AS SELECT id, queue, due FROM jobs WHERE status = 'open';
 """
-DEPARTURES = {
-    "by_id": "id IN ? AND fluvial_partition = 0 AND fluvial_id = 0",
+UNDER_ONE_KEY = {
     "by_queue": "queue = 'mail' AND fluvial_partition = 0 AND fluvial_id IN ?",
     "by_time": f"queue = 'mail' AND day = '2026-03-01' AND due = '{NOON.isoformat()}' "
     "AND fluvial_partition = 1 AND fluvial_id IN ?",
@@ -78,6 +80,19 @@ def test_nulls_leave_no_tombstones_and_those_of_earlier_releases_are_read(cluste
         assert sorted(read(session, plan(table, [["d"]]))["id"].to_pylist()) == ids
 
 
+def write_departures(session, count):
+    """Write the tombstones that the sink writes for rows that leave, without the time for their events."""
+    target = view_target(describe_table(session, session.keyspace, "by_id").layout)
+    insert = prepare_insert(session, session.keyspace, target.table, target.time)
+    asyncio.run(stream_row_deletions(session, insert, [number.to_bytes(8) for number in range(count)], bytes(12)))
+    hashes = np.random.default_rng(0).integers(-(2**63), 2**63, count)
+    offsets = np.arange(count) << 16
+    for (name, where), row_ids in zip(UNDER_ONE_KEY.items(), (hashes, offsets), strict=True):
+        delete = session.prepare(f"DELETE FROM {name} USING TIMESTAMP 1 WHERE {where}")
+        for batch in np.sort(row_ids).reshape(-1, 5_000):
+            write_patiently(session, delete, [batch.tolist()])
+
+
 def follow_positions(session, table, keys, order):
     ids = []
     after = None
@@ -100,7 +115,7 @@ def test_queues_are_read_after_many_departures(cluster_settings, tmp_path, depar
         views.publish("jobs", jobs)
         views.catch_up()
         session = SelectSession(views.session)
-        tables = {name: describe_table(session, session.keyspace, name) for name in DEPARTURES}
+        tables = {name: describe_table(session, session.keyspace, name) for name in ("by_id", *UNDER_ONE_KEY)}
         queries = [
             (tables["by_id"], [], "newest"),
             (tables["by_queue"], [], "newest"),
@@ -111,19 +126,15 @@ def test_queues_are_read_after_many_departures(cluster_settings, tmp_path, depar
         expected = [read(session, plan(table, keys, order=order))["id"].to_pylist() for table, keys, order in queries]
         listed = series(session, session.keyspace, table="by_id")["key"].to_pylist()
 
-        # The tombstones that the sink writes for rows that leave, without the time for their events.
-        departed_ids = np.random.default_rng(0).integers(-(2**63), 2**63, (departures // 1_000, 1_000))
-        for name, where in DEPARTURES.items():
-            delete = views.session.prepare(f"DELETE FROM {name} USING TIMESTAMP 1 WHERE {where}")
-            for batch in departed_ids:
-                write_patiently(views.session, delete, [batch.tolist()])
+        write_departures(views.session, departures)
+        for name in tables:
             assert_plain_read_fails(session, name)
 
         assert [follow_positions(session, *query) for query in queries] == expected
         assert read_latest(session, plan(tables["by_time"], [["mail"]]), 25)["id"].to_pylist() == expected[3][:25]
         assert series(session, session.keyspace, table="by_id", after=listed[0][0])["key"].to_pylist() == listed[1:]
         assert sorted(known_keys(session, tables["by_queue"])) == [("mail",), ("print",)]
-        for source in (*DEPARTURES, "by_queue WHERE queue IN ('mail', 'print')", "by_time WHERE due > '2026-01-01'"):
+        for source in (*tables, "by_queue WHERE queue IN ('mail', 'print')", "by_time WHERE due > '2026-01-01'"):
             assert select_ids(views, source) == ids
 
         assert "No problems found" in views.commands.run("audit", "--recompute").out

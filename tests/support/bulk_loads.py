@@ -3,14 +3,20 @@
 import random
 import time
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
+import pyarrow as pa
+from cassandra.metadata import Murmur3Token
 
 from fluvial.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.declare.tables import Table
+from fluvial.sinks.bulk import sstable
 from fluvial.sinks.bulk.loader import BulkLoader
-from fluvial.sinks.bulk.schema import ORDERED_AS, STORED_TYPES
+from fluvial.sinks.bulk.ring import read_ring
+from fluvial.sinks.bulk.row_format import TimeBase
+from fluvial.sinks.bulk.schema import ORDERED_AS, STORED_TYPES, read_schema
+from fluvial.sinks.bulk.streaming import stream_sstable
 from fluvial.sinks.rows import InsertPlan, RowBatches, RowTimestamps, row_batches
 from fluvial.sinks.tables import prepare_insert
 
@@ -92,3 +98,21 @@ def create_random_table(session, keyspace, seed, *, retention_days=0, replaces=T
     written = np.array([rng.randrange(3) << 44 | offset for offset in rng.sample(range(ROWS), ROWS)])
     expires_ms = np.full(ROWS, now_ms + retention_days * 86_400_000) if retention_days else None
     return RandomTable(session, plan, columns, RowTimestamps(written, expires_ms, replaces), now_ms)
+
+
+async def stream_row_deletions(session, plan: InsertPlan, keys: list[bytes], clustering: bytes) -> None:
+    """Store a deleted row in each of many partitions, far faster than CQL. ``clustering`` has values of fixed width."""
+    schema = replace(read_schema(session, plan), regular=())
+    # Flags, no empty clustering values; the sizes of this row and the previous one, and both times of the deletion.
+    row = b"\x30\0" + clustering + b"\x03\0\0\0"
+    tokens, keys = zip(*sorted((Murmur3Token.hash_fn(key), key) for key in keys), strict=True)
+    partitions = [len(key).to_bytes(2) + key + sstable._NOT_DELETED + row + sstable._END_OF_PARTITION for key in keys]
+    file = sstable.SSTable(
+        sstable._encode_header(schema, TimeBase(1, int(time.time()))),
+        np.array(tokens),
+        np.ones(len(keys), np.int64),
+        pa.array(partitions, pa.large_binary()),
+        np.arange(len(keys)),
+    )
+    for node, is_replica in read_ring(session, plan.keyspace).assign(file.tokens).items():
+        await stream_sstable(node, schema.id, file.select(is_replica), 300)
