@@ -15,17 +15,19 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Use the seed of ``--seed``, the random ones of ``--seeds``, or the module's ``FIXED_SEEDS``."""
-    if "seed" not in metafunc.fixturenames or not hasattr(metafunc.module, "FIXED_SEEDS"):
-        return
+    """Use the seed of ``--seed``, the random ones of ``--seeds``, or the module's fixed ones."""
+    for parameter, constant in (("seed", "FIXED_SEEDS"), ("view_seed", "FIXED_VIEW_SEEDS")):
+        if parameter in metafunc.fixturenames and hasattr(metafunc.module, constant):
+            metafunc.parametrize(parameter, _choose_seeds(metafunc) or getattr(metafunc.module, constant))
+
+
+def _choose_seeds(metafunc: pytest.Metafunc) -> list[int]:
     if (chosen := metafunc.config.getoption("--seed", default=None)) is not None:
-        seeds = [chosen]
-    elif count := metafunc.config.getoption("--seeds", default=None):
+        return [chosen]
+    if count := metafunc.config.getoption("--seeds", default=None):
         runs = max(count // getattr(metafunc.module, "SEED_COST", 1), 1)
-        seeds = [random.SystemRandom().randrange(1 << 40) for _ in range(runs)]
-    else:
-        seeds = metafunc.module.FIXED_SEEDS
-    metafunc.parametrize("seed", seeds)
+        return [random.SystemRandom().randrange(1 << 40) for _ in range(runs)]
+    return []
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:

@@ -2,9 +2,14 @@
 
 import asyncio
 
+import pytest
+
+from fluvial.stream_apps import stage
+from fluvial.transport.gaps import GapPolicy
 from support.seeds import split_seeds
 from support.simulated import blocking
 from support.simulated.operations import OperatedDeployment
+from support.simulated.view_operations import STEPS, OperatedViews, draw_steps
 
 SCENARIOS = (
     ("apply", "replay", "erase"),
@@ -14,6 +19,8 @@ SCENARIOS = (
     ("apply", "apply", "replay"),
 )
 FIXED_SEEDS = split_seeds(range(40), default=2)
+VIEW_SEEDS = (4, 0, 1, 2, 3, 9)
+FIXED_VIEW_SEEDS = split_seeds(VIEW_SEEDS, default=1, unit=0)
 # A run takes about as long as so many without commands. `--seeds` is divided by it.
 SEED_COST = 10
 
@@ -43,3 +50,40 @@ def test_erasure_covers_a_rebuild_between_its_search_and_its_confirmation() -> N
     deployment.run()
 
     assert deployment.find_violations() == []
+
+
+def run_views(seed: int, steps: list[str]) -> list[str]:
+    """Return the violations of a run."""
+    deployment = OperatedViews(seed, steps)
+    deployment.run()
+    print(steps, deployment.plan, *deployment.trace.lines, sep="\n")
+    return deployment.find_violations()
+
+
+def test_views_equal_sql_after_each_step(view_seed: int) -> None:
+    assert run_views(view_seed, draw_steps(view_seed)) == []
+
+
+def test_fixed_seeds_take_each_step_after_kafka_has_deleted_records() -> None:
+    with_whole_log = set()
+    with_shortened_log = set()
+    for steps in map(draw_steps, VIEW_SEEDS):
+        first_expiry = next(position for position, step in enumerate(steps) if "expire" in step)
+        with_whole_log.update(steps[:first_expiry])
+        with_shortened_log.update(steps[first_expiry + 1 :])
+
+    assert with_shortened_log >= set(STEPS)
+    assert with_whole_log >= {"add", "change", "damage"}  # these end differently then
+
+
+@pytest.mark.extended
+def test_discarded_state_of_a_left_out_view_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    steps = ["expire", "leave out"]
+    assert run_views(10, steps) == []
+
+    monkeypatch.setattr(stage, "select_left_out", lambda *arguments: {})
+    assert "lacks records" in run_views(10, steps)[0]
+
+    # As in version 0.3, the view also starts again from what is left of the log.
+    monkeypatch.setattr(GapPolicy, "accepts", lambda policy, gap: True)
+    assert "has lost history" in run_views(10, steps)[0]

@@ -115,7 +115,7 @@ class SimulatedCassandra:
     def prepare(self, query: str) -> bytes:
         """Parse an INSERT or DELETE statement and return its id."""
         unquoted = query.replace('"', "")
-        if delete := re.fullmatch(r"DELETE FROM \w+\.(\w+) USING TIMESTAMP \? WHERE (.*)", unquoted):
+        if delete := re.fullmatch(r"DELETE FROM (?:\w+\.)?(\w+) USING TIMESTAMP \? WHERE (.*)", unquoted):
             statement = _Statement(self.tables[delete[1]], tuple(re.findall(r"(\w+) = \?", delete[2])), "delete")
         else:
             insert = re.fullmatch(r"INSERT INTO \w+\.(\w+) \((.*)\) VALUES .* TIMESTAMP \?( AND TTL \?)?", unquoted)

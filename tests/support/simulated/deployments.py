@@ -26,12 +26,14 @@ from confluent_kafka.admin import AdminClient
 import fluvial
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connect
+from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.errors import CheckpointError, FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
 from fluvial.query.cells import execute_raw
 from fluvial.run.lifecycle import owns_process, run_apps
+from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings
@@ -55,6 +57,7 @@ from fluvial.testing.simulation import (
     Simulation,
 )
 from fluvial.transport.deployment import read_deployment
+from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.publisher import Publisher
 from fluvial.transport.reading import LogReader
 from support.deployment import configured
@@ -68,6 +71,7 @@ KILLED_COMMANDS = 0.3
 # A worker rightly stops if its declaration is not applied yet, or if it has missed a change while it was paused.
 REFUSALS = (
     "has changed since the last checkpoint",
+    "has changed since the last `fluvial apply`",
     "in the deployment that this worker has read",
     "created again since the start of this worker",
 )
@@ -132,7 +136,9 @@ class SimulatedDeployment(Simulation):
 
     def is_justified(self, error: FluvialError) -> bool:
         """Return whether a service is right to stop with this error."""
-        return isinstance(error, CheckpointError) and any(refusal in error.message for refusal in REFUSALS)
+        return isinstance(error, CheckpointError | ChangeError) and any(
+            refusal in error.message for refusal in REFUSALS
+        )
 
     async def _run_to_end(self, process: Process, command: Callable[[], Any]) -> None:
         await blocking.run_blocking(command)
@@ -153,15 +159,25 @@ class SimulatedDeployment(Simulation):
         """Do what `run_deployed` does, except that the supervisor starts the service again."""
         settings = configured(self.settings, **{service.kind: {"instance_id": self._instance_id(service)}})
         deployment = read_deployment(settings)
+        catalog = self.catalog
+
+        async def run_once(remaining: Settings) -> None:
+            try:
+                apps = build_apps(remaining, catalog) if narrowed else []
+            except FluvialError as error:  # a server is down, or a changed declaration is not applied yet
+                self.trace.note(f"{service.name} refuses to start: {error}")
+                return
+            service.app = apps[0] if apps else None
+            try:
+                await run_apps(apps, wait_for_revision(settings, deployment.revision))
+            except MissingOffsetsError as error:
+                if not self.is_justified(error):
+                    self.unexpected_exits.append(f"{service.name} lacks records: {error.message}")
+                raise
+
         try:
-            narrowed = deployed_settings(settings, self.catalog, deployment)
-            apps = build_apps(narrowed, self.catalog) if narrowed else []
-        except FluvialError as error:  # a server is down, or a changed declaration is not applied yet
-            self.trace.note(f"{service.name} refuses to start: {error}")
-            return
-        service.app = apps[0] if apps else None
-        try:
-            await run_apps(apps, wait_for_revision(settings, deployment.revision))
+            narrowed = deployed_settings(settings, catalog, deployment)
+            await run_without_overtaken(narrowed or settings, catalog, run_once)
         except FluvialError as error:
             if not self.is_justified(error):
                 raise

@@ -1,0 +1,439 @@
+"""Simulated runs in which an operator changes, leaves out and rolls back views, while Kafka deletes what they have processed.
+
+After each step, every view must equal DuckDB over the shop's own record. A view may only lack orders that Kafka had deleted when
+the operator gave `--incomplete`, and the operator only gives it after a refusal whose reason the model confirms.
+"""
+
+import asyncio
+import random
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
+from functools import cache
+from operator import itemgetter
+
+from faust.types import TP
+
+from fluvial import Declaration
+from fluvial.correct.erase import Erasure
+from fluvial.correct.rebuild.changes import PlanOptions
+from fluvial.correct.rebuild.plan import plan_changes
+from fluvial.diagnostics.progress import no_report
+from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
+from fluvial.run.applying import Application
+from fluvial.run.erasing import wait_for_views
+from fluvial.sinks.tables import view_target
+from fluvial.testing.cassandra import python_value
+from fluvial.testing.inputs import encode_rows
+from fluvial.testing.kafka import HEARTBEAT_SECONDS
+from fluvial.testing.loop import StuckError, Trace
+from fluvial.testing.memory import Deployment
+from fluvial.testing.simulation import CHECKPOINTS, SINKS_GROUP, Message
+from fluvial.transport.gaps import MissingOffsetsError
+from fluvial.verify.view_reference import compare_rows
+from support.deployment import configured
+from support.simulated.deployments import SimulatedDeployment
+from support.simulated.operations import draw_long_plan
+from support.simulated.runs import START_MS
+from support.simulated.shop import (
+    LABELS,
+    TRAVELLERS,
+    UPSTREAM,
+    VIEWS,
+    VISITED_REGIONS,
+    Row,
+    Shop,
+    SqlFile,
+    write_select,
+    write_sql,
+)
+
+STEPS = (
+    "add",
+    "change",
+    "drop",
+    "erase",
+    "leave out",
+    "leave out and expire",
+    "leave out and erase",
+    "roll back",
+    "roll back and apply",
+    "damage",
+    "roll back and erase",
+)
+ORDERS_PER_BURST = 15
+# How long workers run in an unusual way: enough for a start and two checkpoints.
+EPISODE_SECONDS = 40
+# How long anything may take once the faults have ended.
+PATIENCE_SECONDS = 120
+
+
+def draw_steps(seed: int) -> list[str]:
+    """Return the steps of a run. Consecutive seeds end with each kind in turn, after Kafka has deleted records."""
+    rng = random.Random(f"steps {seed}")
+    last_step = STEPS[seed % len(STEPS)]
+    steps = [*rng.sample([step for step in STEPS if step != last_step], 2), "expire"]
+    rng.shuffle(steps)
+    return [*steps, last_step]
+
+
+@cache
+def declare(sql: str) -> Deployment:
+    return Deployment(Catalog([Declaration.from_sql(sql)]))
+
+
+class ViolationError(StuckError):
+    """Ends a run at the step that has gone wrong."""
+
+
+class OperatedViews(SimulatedDeployment):
+    """Takes steps in turn: some of `STEPS`, and "expire", in which Kafka deletes what was processed."""
+
+    def __init__(self, seed: int, steps: Sequence[str]) -> None:
+        self._steps = steps
+        self._choices = random.Random(f"choices {seed}")
+        self._shop = Shop(random.Random(f"shop {seed}"))
+        self._file: SqlFile = dict.fromkeys(VIEWS, 0)
+        if "add" in steps:
+            self._file = self._draw_smaller_file()
+        self._older_files = [self._draw_smaller_file()]
+        plan = draw_long_plan(seed)
+        # Damage is a step here, so that the model knows of it.
+        plan = replace(plan, faults=tuple(fault for fault in plan.faults if fault.kind != "bit flip"))
+        super().__init__(plan, declare(write_sql(self._file)).catalog, "orders", Trace(keep=True), start_ms=START_MS)
+        self._result_topics = set(self.written)
+        self._traffic = asyncio.Lock()
+        self._order_ids: dict[bytes, int] = {}
+        self._expired_order_ids: set[int] = set()
+        # By view: the orders that the operator has given up with `--incomplete`.
+        self._waived_order_ids: dict[str, set[int]] = {}
+        # The views that may need records which Kafka has deleted, and those of which a worker has said so.
+        self._stranded_views: set[str] = set()
+        self._held_views: set[str] = set()
+        # By view and row. None while a command may lower them.
+        self._highest_cents: dict[tuple[str, object], int] | None = {}
+        self._shrunk_rows: dict[str, str] = {}
+
+    async def operate(self) -> None:
+        await asyncio.gather(*map(self._send_customer, self._shop.customer_names))
+        await self._send_orders()
+        await self._require_equal_views()
+        traffic = asyncio.create_task(self._send_traffic())
+        for step in self._steps:
+            await asyncio.sleep(self._choices.uniform(0, 10))
+            self.trace.note(f"step: {step}")
+            await getattr(self, f"_{step.replace(' ', '_')}")()
+            await self._require_equal_views()
+        async with self._traffic:
+            traffic.cancel()
+        # A lost state only shows when further orders arrive, or old ones are repeated.
+        waived_ids = set().union(*self._waived_order_ids.values())
+        repeated = [order for order in self._shop.list_largest_orders() if order["id"] not in waived_ids]
+        await self._send([self._encode("orders", order) for order in repeated])
+        await asyncio.gather(*map(self._send_customer, self._shop.readmit_customers()))
+        await self._send_orders()
+        await self._require_equal_views()
+
+    # --- traffic
+
+    async def _send_traffic(self) -> None:
+        while True:
+            await asyncio.sleep(self.rng.expovariate(1 / 6))
+            async with self._traffic:
+                name = self.rng.choice(self._shop.customer_names)
+                is_moving = name in TRAVELLERS and self.rng.random() < 0.4
+                await (self._send_customer(name) if is_moving else self._send_order())
+
+    async def _send_orders(self) -> None:
+        await asyncio.gather(*(self._send_order() for _ in range(ORDERS_PER_BURST)))
+
+    async def _send_order(self) -> None:
+        order = self._shop.draw_order(self.kafka.now_ms)
+        message = self._encode("orders", order)
+        self._order_ids[message.value] = order["id"]
+        await self._send([message])
+
+    async def _send_customer(self, name: str) -> None:
+        await self._send([self._encode("customers", self._shop.draw_customer(name))])
+
+    def _encode(self, topic: str, row: Row) -> Message:
+        schema = self.catalog.schema_of(topic)
+        (record,) = encode_rows([row], topic, schema, self.registry.schema_id(f"{topic}-value", schema))
+        return Message(self.loop.time(), record.key, record.value, self.rng.choice([1, 1, 1, 2]), topic)
+
+    # --- steps
+
+    async def _add(self) -> None:
+        name = self._choices.choice([name for name in VIEWS if name not in self._file])
+        await self._apply({UPSTREAM.get(name, name): 0, **self._file, name: self._choices.randrange(2)})
+
+    async def _change(self) -> None:
+        name = self._choices.choice(list(self._file))
+        await self._apply({**self._file, name: 1 - self._file[name]})
+
+    async def _drop(self) -> None:
+        await self._apply(self._draw_smaller_file())
+
+    async def _erase(self, absent_views: Collection[str] = ()) -> None:
+        def erase() -> None:
+            erasure = Erasure(self.settings, self.catalog, "customer", name)
+            erasure.find()
+            erasure.erase()
+            wait_for_views(self.settings, self.catalog, erasure.awaited_views, no_report)
+            erasure.finish()
+
+        name = self._choices.choice(self._shop.customer_names)
+        async with self._traffic:
+            self._shop.erase(name)
+        self._highest_cents = None
+        await self.run_command("erase", erase)
+        for table in sorted(VIEWS.keys() & (self.cassandra.tables.keys() - absent_views)):
+            if any(row.get("customer") == name for row in self._read_rows(table)):
+                raise ViolationError(f"{table} has rows of {name} after the erasure")
+
+    async def _expire(self, absent_views: Collection[str] = ()) -> None:
+        """Let the records grow old that the running views have processed and checkpointed, and that the sinks have written."""
+        ends = await self._wait_for_checkpoints(absent_views)
+        # No pause lasts as long as the retention, so zombies learn first that they have lost their partitions.
+        await self._wait_until_none(lambda: [one.name for one in self.processes if one.alive and one.paused])
+        await asyncio.sleep(HEARTBEAT_SECONDS)
+        self._stranded_views.update(absent_views)
+        for tp, end in ends.items():
+            written = self.group(SINKS_GROUP).committed.get(tp, 0) if tp.topic in self._result_topics else end
+            self.brokers.expire(*tp, min(end, written))
+        async with self._traffic:
+            remaining = {record.value for log in self.kafka.topics["orders"] for record in log.records}
+            self._expired_order_ids = {number for value, number in self._order_ids.items() if value not in remaining}
+        assert self._expired_order_ids
+        self.trace.note(f"Kafka has deleted {len(self._expired_order_ids)} of {len(self._order_ids)} orders")
+
+    async def _leave_out(self) -> None:
+        self._restart_with_fewer_views()
+        await asyncio.sleep(EPISODE_SECONDS)
+        self._restart(self._file)
+
+    async def _leave_out_and_expire(self) -> None:
+        absent_views = self._restart_with_fewer_views()
+        await asyncio.sleep(EPISODE_SECONDS)
+        await self._expire(absent_views)
+        self._restart(self._file)
+        await self._recover()
+
+    async def _leave_out_and_erase(self) -> None:
+        await self._erase(self._restart_with_fewer_views())
+        self._restart(self._file)
+
+    async def _roll_back(self) -> None:
+        self._restart(self._draw_older_file())
+        await asyncio.sleep(EPISODE_SECONDS)
+        self._restart(self._file)
+
+    async def _roll_back_and_apply(self) -> None:
+        file = self._draw_older_file()
+        self._restart(file)
+        await asyncio.sleep(self._choices.uniform(0, EPISODE_SECONDS))
+        await self._apply(file)
+
+    async def _roll_back_and_erase(self) -> None:
+        file = self._draw_smaller_file()
+        self._restart(file)
+        await asyncio.sleep(self._choices.uniform(0, EPISODE_SECONDS))
+        await self._erase(self._file.keys() - file.keys())
+        self._restart(self._file)
+
+    async def _damage(self) -> None:
+        """Flip a bit in every chunk of the checkpoints of a partition of the orders, and kill the workers."""
+        log = self._choices.choice(self.kafka.topics[CHECKPOINTS])
+
+        def list_chunks() -> list[int]:
+            keys = {index: record.key for index, record in enumerate(log.records) if record.value}
+            return [
+                index for index, key in keys.items() if key.startswith(b"orders|") and key.split(b"|")[-1].isdigit()
+            ]
+
+        await self._wait_until_none(lambda: [] if list_chunks() else ["there is no checkpoint"])
+        for process, _, _ in self._workers:
+            process.kill()
+        for index in list_chunks():
+            value = log.records[index].value
+            log.records[index] = log.records[index]._replace(value=bytes([value[0] ^ 1]) + value[1:])
+        if self._expired_order_ids:
+            self._stranded_views.update(self._file)
+            await self._recover()
+
+    # --- the operator
+
+    def _draw_smaller_file(self) -> SqlFile:
+        needed = {UPSTREAM.get(name) for name in self._file}
+        dropped = self._choices.choice([name for name in self._file if name not in needed])
+        return {name: variant for name, variant in self._file.items() if name != dropped}
+
+    def _draw_older_file(self) -> SqlFile:
+        return next(file for file in reversed(self._older_files) if file != self._file)
+
+    def _restart_with_fewer_views(self) -> list[str]:
+        """Return the views that are left out."""
+        absent_views = self._choices.sample(list(self._file), self._choices.randrange(1, len(self._file)))
+        self._restart(self._file, ",".join(name for name in self._file if name not in absent_views))
+        return absent_views
+
+    def _restart(self, file: SqlFile, pipelines: str = "") -> None:
+        """Stop workers and sinks. They start again with this file and this value of `--pipelines`."""
+        self.trace.note(f"restart with {file} {pipelines}")
+        self._install(file)
+        self.settings = configured(self.settings, worker={"pipelines": pipelines})
+        for service in self.services:
+            if service.app is not None and not service.app.stopping.is_set():
+                service.app.stopping.set()
+            elif service.kind != "gateway" and service.process is not None:
+                service.process.kill()  # it idles, or would go on with fewer views of the former file
+
+    def _install(self, file: SqlFile) -> None:
+        self.deployment = declare(write_sql(file))
+        self.catalog = self.deployment.catalog
+        self.written = {view.result_topic: view_target(view.layout) for view in self.catalog.views}
+        self._result_topics.update(self.written)
+
+    async def _apply(self, file: SqlFile) -> None:
+        """Apply a file. If that is refused, either accept the loss, or return to the deployed file."""
+        new_views = {
+            name
+            for name in file
+            if name not in self._file or write_select(file, name) != write_select(self._file, name)
+        }
+        self.trace.note(f"declared: {file}")
+        self._install(file)
+        options = PlanOptions(drop_removed=self._choices.random() < 0.5)
+        refused_views = await self._run_apply(options)
+        if refused_views != (new_views if self._expired_order_ids else set()):
+            raise ViolationError(f"`apply` refuses {sorted(refused_views)}, of the new views {sorted(new_views)}")
+        if refused_views:
+            if self._choices.random() < 0.3:
+                self._restart(self._file)
+                return
+            await self._accept_loss(refused_views, options)
+        self._older_files.append(self._file)
+        self._file = file
+
+    async def _recover(self) -> None:
+        """Wait until each view either goes on or is held back with an error, and follow the advice of that error."""
+        await self._wait_for_checkpoints(self._held_views)
+        await asyncio.gather(asyncio.sleep(EPISODE_SECONDS / 2), self._send_orders())
+        options = PlanOptions(rebuild=tuple(sorted(self._held_views)))
+        refused_views = await self._run_apply(options)
+        if refused_views != self._held_views:
+            raise ViolationError(f"`apply` refuses {sorted(refused_views)}, but workers {sorted(self._held_views)}")
+        await self._accept_loss(refused_views, options)
+        self._stranded_views.clear()
+        self._held_views.clear()
+
+    async def _accept_loss(self, views: Collection[str], options: PlanOptions) -> None:
+        self.trace.note(f"--incomplete for {sorted(views)}")
+        self._waived_order_ids |= dict.fromkeys(views, self._expired_order_ids)
+        if refused_views := await self._run_apply(replace(options, incomplete=True)):
+            raise ViolationError(f"`apply --incomplete` refuses {sorted(refused_views)}")
+
+    async def _run_apply(self, options: PlanOptions) -> set[str]:
+        """Return the views because of which the command has refused to change anything."""
+        refused_views = set()
+
+        def apply() -> None:
+            plan = plan_changes(self.settings, self.catalog, options)
+            for change in plan.changes:
+                self.trace.note(f"plan: {change.action} {change.name} {change.reasons}")
+            refused_views.update(change.name for change in plan.changes if change.needs)
+            if not refused_views:
+                self._highest_cents = None
+                application = Application(self.settings, self.catalog, plan)
+                application.start()
+                application.finish()
+
+        await self.run_command("apply", apply)
+        return refused_views
+
+    # --- checks
+
+    def is_justified(self, error: FluvialError) -> bool:
+        if not isinstance(error, MissingOffsetsError):
+            return super().is_justified(error)
+        self._held_views.update(error.readers)
+        return bool(error.readers) and self._stranded_views.issuperset(error.readers)
+
+    async def read_tables(self) -> None:
+        """Note the rows whose cents shrink, as they do if a view starts again from a shortened log."""
+        while True:
+            await asyncio.sleep(2)
+            for view in self._file if self._highest_cents is not None else ():
+                self._compare_with_highest(view)
+
+    def _compare_with_highest(self, view: str) -> None:
+        rows = sorted(self._read_rows(view), key=lambda row: row["cents"])
+        for label, cents in {row[LABELS[view]]: row["cents"] for row in rows}.items():
+            highest = self._highest_cents.get((view, label), 0)
+            if cents < highest and label not in VISITED_REGIONS:
+                message = (
+                    f"{view} has lost history at {self.loop.time():.0f} s: {label} had {highest} cents, now {cents}"
+                )
+                self._shrunk_rows.setdefault(view, message)
+            self._highest_cents[view, label] = max(cents, highest)
+
+    async def _require_equal_views(self) -> None:
+        async with self._traffic:
+            expected = self._compute_views()
+            await self._wait_until_none(lambda: self._find_differences(expected))
+        self._highest_cents = self._highest_cents or {}
+        self.trace.note("all views equal SQL")
+
+    async def _wait_until_none(self, find_problems: Callable[[], Iterable[str]]) -> None:
+        deadline = max(self.loop.time(), self.plan.duration) + PATIENCE_SECONDS
+        while problems := list(find_problems()):
+            if self.loop.time() > deadline or self._shrunk_rows or self.unexpected_exits:
+                raise ViolationError("; ".join(problems))
+            await asyncio.sleep(2)
+
+    async def _wait_for_checkpoints(self, absent_views: Collection[str]) -> dict[TP, int]:
+        """Return the present end offsets of all topics, once the checkpoints of the other views cover them."""
+        self._tick(self.kafka.now_ms)  # so that no older checkpoint does
+        ends = {
+            TP(topic, partition): log.end
+            for topic in self.brokers.topic_ids
+            for partition, log in enumerate(self.kafka.topics[topic])
+        }
+        await self._wait_until_none(lambda: self._find_unprocessed(ends, absent_views))
+        return ends
+
+    def _find_unprocessed(self, ends: dict[TP, int], absent_views: Collection[str]) -> Iterator[str]:
+        ledgers = {TP(state.topic, state.partition): ledger for state, _, ledger in self.ledgers()}
+        for view in (view for view in self.catalog.views if view.name not in absent_views):
+            for tp, end in ends.items():
+                covered = ledgers.get(tp, {}).get(view.name, {}).get("covered", 0)
+                if tp.topic in view.topics.values() and covered < end:
+                    yield f"the checkpoint of {view.name} covers {covered} of {end} in {tp.topic}[{tp.partition}]"
+
+    def _compute_views(self) -> dict[str, list[Row]]:
+        return {
+            view: self._shop.compute_rows(self._file, view, self._waived_order_ids.get(view, ())) for view in self._file
+        }
+
+    def _find_differences(self, expected: dict[str, list[Row]]) -> Iterator[str]:
+        for view in self.catalog.views:
+            select_columns = itemgetter(*(column.name for column in view.columns))
+            stored = [tuple(row.get(column.name) for column in view.columns) for row in self._read_rows(view.name)]
+            if difference := compare_rows(map(select_columns, expected[view.name]), stored):
+                yield f"{view.name} differs from SQL: {difference}"
+
+    def _read_rows(self, table: str) -> list[Row]:
+        """Read from all replicas, also those that are down."""
+        types = self.cassandra.tables[table].columns
+        rows = self.cassandra.read(table, self.cassandra.replicas).values()
+        return [{name: python_value(cell.value, types[name]) for name, cell in cells.items()} for cells in rows]
+
+    def find_violations(self) -> list[str]:
+        """Return what is wrong after the run."""
+        failures = [
+            *self._shrunk_rows.values(),
+            *self.unexpected_exits,
+            *self.loop.crashes,
+            *filter(None, [self.stuck]),
+        ]
+        return failures or list(self._find_differences(self._compute_views()))
