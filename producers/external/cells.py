@@ -10,8 +10,8 @@ import numpy as np
 
 from fluvial.columnar.columns import concat_spans, spans_from_strings
 from fluvial.columnar.records import I64, U8, Mask, RecordColumns, RowError, Spans, StringLists
+from fluvial.producers.convert.json_scanner import LIST, MISSING, NESTED_LIST, OBJECT, SCALAR
 from fluvial.producers.convert.written_values import WrittenNumber
-from fluvial.producers.external.json_scanner import LIST, MISSING, NESTED_LIST, OBJECT, SCALAR
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.files.record_paths import resolve_path, value_at
 

@@ -18,13 +18,13 @@ from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, Ro
 from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
+from fluvial.producers.convert.json_scanner import LIST, NESTED_LIST, OBJECT
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format
 from fluvial.producers.convert.times import NO_ZONE, TimeRules, parse_zone
 from fluvial.producers.convert.values import bytes_of
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.external.cells import Cells, TypedTime, cell_text, find_value
-from fluvial.producers.external.json_scanner import LIST, NESTED_LIST, OBJECT
 from fluvial.producers.external.logical_types import DECIMAL, NAMES, EncodedTime, LogicalType
 from fluvial.producers.files.rejections import InvalidRows, quoted
 from fluvial.producers.gateway.validation import MAX_KEY_BYTES, check_table_rows

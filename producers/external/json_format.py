@@ -9,11 +9,10 @@ from typing import Any
 import numpy as np
 
 from fluvial.avro.decode_kernel import FRAME
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import RecordColumns, RowError, Spans
+from fluvial.producers.convert.json_scanner import MAX_DEPTH, SCALAR, SCANNED, ScanOutput, build_tree, scan_json
 from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.external.cells import DECODE, Cells, cells_of_documents
-from fluvial.producers.external.json_scanner import MAX_DEPTH, NO_PATH, PathTree, ScanMemory, ScanOutput, scan_records
 from fluvial.producers.external.json_schemas import (
     PAYLOAD,
     TYPE_NAME,
@@ -60,34 +59,31 @@ class JsonScanner:
 
     def __init__(self, paths: Sequence[str]) -> None:
         self._paths = paths
-        self._tree = _build_tree(paths)
+        self._tree = build_tree([tuple(path.split(".")) for path in paths])
 
     def scan(self, records: RecordColumns) -> tuple[Cells, list[RowError]]:
         """Return what `JsonFormat` and `cells_of_documents` do for records without logical types."""
         values = _without_frames(records.value)
         data = np.append(values.buffer, np.uint8(0))
-        data[(values.start + values.length)[values.length >= 0]] = 0
-        size = len(self._paths), len(values)
-        # An item and the separator after it have two bytes or more. The unused part of these arrays takes no memory.
-        item_start, item_length = np.empty(len(data) // 2, np.int64), np.empty(len(data) // 2, np.int64)
-        out = ScanOutput(
-            shape=np.zeros(size, np.uint8),
-            first=np.zeros(size, np.int64),
-            count=np.zeros(size, np.int64),
-            item_start=item_start,
-            item_length=item_length,
-            is_unusual=np.zeros(len(values), np.bool_),
-        )
-        node, bracket, members = np.zeros((3, MAX_DEPTH), np.int64)
-        memory = ScanMemory(node, bracket, members, np.full(len(self._tree.path), -1, np.int64))
-        items = scan_records(data, values.start, values.length, self._tree, memory, out)
-        cells = Cells(out.shape, out.first, out.count, Spans(data, item_start[:items], item_length[:items]))
-        unusual = np.flatnonzero(out.is_unusual)
+        # An item and the separator after it have two bytes or more. Room for items takes no memory until it is used.
+        out, items = scan_json(Spans(data, values.start, values.length), self._tree, len(data) // 2)
+        cells = _as_cells(out, items)
+        unusual = np.flatnonzero(out.outcome != SCANNED)
         if not len(unusual):
             return cells, []
         documents, errors = _parse_all(values.take(unusual))
         errors = [replace(error, row=int(unusual[error.row])) for error in errors]
         return cells.with_rows(unusual, cells_of_documents(documents, self._paths)), errors
+
+
+def _as_cells(out: ScanOutput, list_items: Spans) -> Cells:
+    """Make each scalar an item too, after those of the lists. This changes ``out``."""
+    is_scalar = out.shape == SCALAR
+    starts = np.concatenate((list_items.start, out.start[is_scalar]))
+    lengths = np.concatenate((list_items.length, out.length[is_scalar]))
+    out.start[is_scalar] = np.arange(len(list_items), len(starts))
+    out.length[is_scalar] = 1
+    return Cells(out.shape, out.start, np.maximum(out.length, 0), Spans(list_items.buffer, starts, lengths))
 
 
 def _without_frames(values: Spans) -> Spans:
@@ -152,25 +148,3 @@ def _prune_deep_values(text: str) -> str:
                 start = token.start()
             depth -= 1
     return "".join(parts) + text[start:]
-
-
-def _build_tree(paths: Sequence[str]) -> PathTree:
-    """Return a node for each beginning of a path. Names may contain dots, so a node has edges to all nodes below it."""
-    steps = [tuple(path.split(".")) for path in paths]
-    nodes = list(dict.fromkeys([(), *(path[:n] for path in steps for n in range(1, len(path) + 1))]))
-    edges = [
-        [(other[len(node) :], number) for number, other in enumerate(nodes) if other[: len(node)] == node != other]
-        for node in nodes
-    ]
-    labels = [".".join(label) for own in edges for label, _ in own]
-    names = spans_from_strings(labels)
-    return PathTree(
-        first_edge=np.cumsum([0, *map(len, edges)]),
-        names=names.buffer.copy(),
-        name_start=names.start,
-        name_length=names.length,
-        position=np.array([min(int(label), 2**62) if label.isdecimal() else -1 for label in labels], np.int64),
-        target=np.array([number for own in edges for _, number in own], np.int64),
-        path=np.array([steps.index(node) if node in steps else NO_PATH for node in nodes], np.int64),
-        has_names=np.array([any(not label[0].isdecimal() for label, _ in own) for own in edges], np.bool_),
-    )

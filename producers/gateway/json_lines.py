@@ -10,14 +10,25 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.arrow import spans_to_binary
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.columnar.records import F64, I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.producers.convert.json_scanner import (
+    ARRAY,
+    BLANK,
+    DOUBLE,
+    ITEM_SHIFT,
+    LONG,
+    NULL,
+    SCANNED,
+    TEXT,
+    UNUSUAL,
+    build_tree,
+    scan_json,
+)
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules, times_from_text
 from fluvial.producers.convert.values import fill_nulls
 from fluvial.producers.event_topics import EventField, Kind
 from fluvial.producers.files.rejections import InvalidRows
-from fluvial.producers.gateway.json_scanner import DOUBLE, ITEM_SHIFT, LIST, LONG, OTHER, TEXT, Cells, scan_lines
 
 # Arrow's strings have offsets of 32 bits.
 MAX_BODY_BYTES = 2**31 - 1
@@ -27,8 +38,8 @@ _TYPES: dict[Kind, int] = {
     "number": LONG | DOUBLE,
     "integer": LONG,
     "time": LONG | TEXT,
-    "texts": LIST | TEXT << ITEM_SHIFT,
-    "numbers": LIST | (LONG | DOUBLE) << ITEM_SHIFT,
+    "texts": ARRAY | TEXT << ITEM_SHIFT,
+    "numbers": ARRAY | (LONG | DOUBLE) << ITEM_SHIFT,
     "typed": TEXT,
     "unsupported": 0,
 }
@@ -44,9 +55,9 @@ class JsonLinesReader:
 
     def __init__(self, fields: Sequence[EventField]) -> None:
         self._fields = fields
-        self._names = spans_from_strings([field.name for field in fields])
-        self._types = np.array(list(map(_accepted_types, fields)), np.int64)
-        self._has_lists = bool((self._types & LIST).any())
+        self._tree = build_tree([(field.name,) for field in fields])._replace(is_closed=True)
+        self._refused_types = ~np.array([NULL | _accepted_types(field) for field in fields], np.int64)
+        self._has_lists = any(_accepted_types(field) & ARRAY for field in fields)
 
     def read(self, body: bytes) -> tuple[dict[str, Column], InvalidRows] | None:
         """Return a row for each line that is not blank, and those with a missing value or an invalid time.
@@ -55,33 +66,35 @@ class JsonLinesReader:
         """
         if len(body) > MAX_BODY_BYTES or not _is_utf8(body):
             return None
-        data = np.frombuffer(bytearray().join((body, b"\n")), np.uint8)
-        cells, names = self._empty_cells(data), self._names
-        lines = scan_lines(data, names.buffer, names.start, names.length, self._types, cells)
-        if lines == OTHER:
+        lines = _split_lines(body)
+        # An item follows a bracket or a comma.
+        max_items = np.count_nonzero((lines.buffer == ord("[")) | (lines.buffer == ord(","))) if self._has_lists else 0
+        out, items = scan_json(lines, self._tree, int(max_items))
+        outcomes = out.outcome.tobytes()
+        if UNUSUAL in outcomes or np.count_nonzero(out.types & self._refused_types):
             return None
-        items, invalid = Spans(data, cells.item_start, cells.item_length), InvalidRows(lines)
+        starts, lengths, longs = out.start, out.length, out.longs
+        if BLANK in outcomes:
+            starts, lengths, longs = (
+                cells.compress(out.outcome == SCANNED, axis=1) for cells in (starts, lengths, longs)
+            )
+        invalid = InvalidRows(starts.shape[1])
         columns = {}
         for i, field in enumerate(self._fields):
-            values = Spans(data, cells.start[i, :lines], cells.length[i, :lines])
             try:
-                column = _to_column(field, values, cells.longs[i, :lines], items, invalid)
+                column = _to_column(field, Spans(lines.buffer, starts[i], lengths[i]), longs[i], items, invalid)
             except _UnusualValueError:
                 return None
             columns[field.name] = fill_nulls(column, field, invalid, field.name)
         return columns, invalid
 
-    def _empty_cells(self, data: U8) -> Cells:
-        shape = len(self._fields), np.count_nonzero(data == ord("\n"))
-        # An item follows a bracket or a comma.
-        items = np.count_nonzero((data == ord("[")) | (data == ord(","))) if self._has_lists else 0
-        return Cells(
-            start=np.zeros(shape, np.int64),
-            length=np.full(shape, -1, np.int64),
-            longs=np.zeros(shape, np.int64),
-            item_start=np.empty(items, np.int64),
-            item_length=np.empty(items, np.int64),
-        )
+
+def _split_lines(body: bytes) -> Spans:
+    data = np.frombuffer(bytearray().join((body, b"" if body.endswith(b"\n") else b"\n")), np.uint8)
+    ends = (data == ord("\n")).nonzero()[0]
+    starts = np.zeros(len(ends), np.int64)
+    starts[1:] = ends[:-1] + 1
+    return Spans(data, starts, ends - starts)
 
 
 def _accepted_types(field: EventField) -> int:
