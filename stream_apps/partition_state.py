@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Coroutine
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, TypeVar
 
 from faust.types import TP
 
@@ -11,6 +11,8 @@ from fluvial.stream_apps.operators.windows.silent_keys import SilentKeys
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import can_join
+
+T = TypeVar("T")
 
 
 @dataclass(slots=True, eq=False)
@@ -48,7 +50,7 @@ class PartitionState:
         return can_join(self.waiting, batch, most_bytes) and self.waiting[-1].log_end <= batch.first_offset
 
 
-def start_task(work: Coroutine[Any, Any, None], running: set[asyncio.Task[None]]) -> asyncio.Task[None]:
+def start_task(work: Coroutine[Any, Any, T], running: set[asyncio.Task[Any]]) -> asyncio.Task[T]:
     """Start a task, which is in ``running`` until it ends."""
     task = asyncio.create_task(work)
     running.add(task)

@@ -154,7 +154,8 @@ class Worker:
             from_available or AcceptedGaps(),
             self._on_skipped,
             advisor.describe_choices,
-            readers=advisor.find_readers,
+            # A service that is told to stop must not start again without them.
+            readers=lambda gap: [] if self.app.should_stop else advisor.find_readers(gap),
             can_skip=advisor.can_skip,
         )
         self.app: BatchApp = clients.app(
@@ -428,6 +429,10 @@ class Worker:
 
     async def flush_at_end(self, state: PartitionState, kind: type[Step] | None = None) -> dict[str, dict[str, int]]:
         """Flush all steps of a partition, or those of one class, and wait for Kafka. Return the ledger as of the flush."""
+        # If the run is cancelled, rows that count as published must still be published before the last checkpoint.
+        return await asyncio.shield(start_task(self._flush_at_end(state, kind), state.working))
+
+    async def _flush_at_end(self, state: PartitionState, kind: type[Step] | None) -> dict[str, dict[str, int]]:
         request = Flush(FlushReason.END_OF_RUN)
         async with state.lock:
             output = await self._in_thread(lambda: self._encode(state.stage, state.stage.flush(request, kind)))

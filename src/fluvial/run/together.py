@@ -20,6 +20,7 @@ from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.sink import WatchedSink, build_sink
 from fluvial.run.ticker import live_topics, new_ticker
+from fluvial.run.under_traffic import catch_up_under_traffic
 from fluvial.run.worker import building_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
@@ -113,13 +114,20 @@ async def _run_bounded(
     ):
         worker.prepare_bounded_run()
 
+        is_copied = asyncio.Event()
+
         async def catch_up() -> None:
             await copiers.catch_up(report)
+            is_copied.set()
             await _caught_up(settings, progress, worker, sink, set(plans), report)
 
-        caught_up = asyncio.create_task(catch_up())
-        await run_apps([worker.app, *sink.apps], caught_up)
-    return caught_up.done() and not caught_up.cancelled()
+        async def outlast_traffic() -> None:
+            await is_copied.wait()
+            await catch_up_under_traffic(settings, catalog, worker, sink)
+
+        endings = [asyncio.create_task(catch_up()), asyncio.create_task(outlast_traffic())]
+        await run_apps([worker.app, *sink.apps], *endings)
+    return any(ending.done() and not ending.cancelled() for ending in endings)
 
 
 @asynccontextmanager

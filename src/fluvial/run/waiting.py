@@ -15,6 +15,7 @@ from fluvial.run.sink import build_sink
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.groups import GroupProgress, Patience
 
 POLL_SECONDS = 0.5
@@ -141,7 +142,7 @@ class Services:
         while (backlog := progress.poll()) is not None:
             position = backlog.done, -backlog.former_events, -backlog.repairs
             seconds = stall.seconds((backlog.name, backlog.operator), *position)
-            if backlog.done == backlog.total and not backlog.former_events and seconds > REPAIRS_STUCK_SECONDS:
+            if backlog.has_only_new_repairs and seconds > REPAIRS_STUCK_SECONDS:
                 progress.skip()
             elif seconds > STUCK_SECONDS:
                 raise UnfinishedError(
@@ -161,5 +162,10 @@ class Services:
         finally:
             run.cancel()
             await asyncio.wait([run])
-        if not run.cancelled() and not run.result():
-            raise KeyboardInterrupt
+        try:
+            if not run.cancelled() and not run.result():
+                raise KeyboardInterrupt
+        except MissingOffsetsError as error:
+            # It is logged, and may only concern other views than the awaited ones.
+            if not error.readers or await asyncio.to_thread(find_backlog) is not None:
+                raise

@@ -38,6 +38,11 @@ class Backlog:
     former_events: int = 0
     is_outdated: bool = False
 
+    @property
+    def has_only_new_repairs(self) -> bool:
+        """Whether the operator has caught up, and has repaired as many late events as it had by then."""
+        return self.done == self.total and not self.former_events
+
 
 class RebuildProgress:
     """The progress of some steps, each of which comes after those that it reads. Blocking."""

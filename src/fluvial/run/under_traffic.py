@@ -1,0 +1,65 @@
+"""End a bounded run although events keep arriving.
+
+Such a run normally ends when nothing is left to read, and only then publishes its dirty rows. Under traffic, that moment may
+never come. It then flushes like a live worker, and follows the records that were there through all topics, like `fluvial apply`.
+"""
+
+import asyncio
+import logging
+from collections.abc import Collection
+
+from faust.types import TP
+
+from fluvial.correct.rebuild.progress import RebuildProgress
+from fluvial.correct.rebuild.steps import plan_steps
+from fluvial.log.bounds import read_logs
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.sinks.app import Sink
+from fluvial.stream_apps.worker import FLUSH_SECONDS, Worker
+from fluvial.transport.groups import GroupProgress, Patience
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 2.0
+# So many polls must find new events. After a single burst, the run ends in the usual way.
+POLLS_WITH_EVENTS = 3
+
+
+async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: Worker, sink: Sink) -> None:
+    """Return when the tables have all that follows from the current records, but only if further events arrive."""
+    names = settings.worker.pipelines
+    await _wait_for_traffic(
+        settings, worker, [topic for topic, plan in catalog.plans(names).items() if not plan.upstream]
+    )
+    log.info("events keep arriving: the run ends when the current ones are in Cassandra")
+    sink.expects_more = lambda topic: False
+    steps = plan_steps(catalog.select(names)).values()
+    progress = await asyncio.to_thread(
+        RebuildProgress, settings, worker.deployment, [*steps, *catalog.select_views(names)]
+    )
+    while (backlog := await asyncio.to_thread(progress.poll)) is not None:
+        if backlog.has_only_new_repairs:
+            progress.skip()
+            continue
+        for state in worker.list_states():
+            if worker.app.flow_control.is_active():
+                await asyncio.wait([worker.start_visit(state, worker.flush_if_due)])
+        await asyncio.sleep(FLUSH_SECONDS)
+        await worker.checkpoint()
+    await worker.publish_open_rows()
+    await GroupProgress(settings.kafka).wait_for_sink(settings.sink.group, sink.app.batch_topic_names, Patience())
+
+
+async def _wait_for_traffic(settings: Settings, worker: Worker, topics: Collection[str]) -> None:
+    await worker.assigned.wait()
+    await asyncio.sleep(POLL_SECONDS)
+    logs = await asyncio.to_thread(read_logs, settings, topics)
+    ends = {TP(topic, partition): end for topic in logs for partition, end in enumerate(logs[topic].end_offsets)}
+    event_counts = set[int]()
+    while len(event_counts) <= POLLS_WITH_EVENTS:
+        stages = {tp: stage for tp, stage in worker.stages.items() if tp in ends}
+        if all(stage.live_offset >= ends[tp] for tp, stage in stages.items()):
+            # The ticks include the marks that the run itself writes.
+            event_counts.add(sum(stage.records - stage.ticks for stage in stages.values()))
+        await asyncio.sleep(POLL_SECONDS)
