@@ -7,7 +7,7 @@ from typing import Any, Protocol, TypeVar, cast
 import numpy as np
 
 from fluvial.columnar.records import EventColumns, RecordColumns, RowError, before_offset
-from fluvial.diagnostics.metrics import MetricSpec
+from fluvial.diagnostics.metrics import LEFT_OUT, MetricSpec
 from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.layout import EVENT
 from fluvial.engine.snapshots import SnapshotBuffer
@@ -262,7 +262,9 @@ class PartitionStage:
 
     def gauges(self) -> list[tuple[MetricSpec, str, float]]:
         """Return the operators' metrics, each with the owner of its step and its value."""
-        return [
+        offsets = {component["owner"]: component["next_offset"] for component in self._left_out.values()}
+        lags = [(LEFT_OUT, owner, max(self.live_offset - offset, 0)) for owner, offset in offsets.items()]
+        return lags + [
             (metric, branch.step.owner, value)
             for branch in self._publishing_branches()
             for metric, value in branch.head.gauges().items()

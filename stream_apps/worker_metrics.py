@@ -185,6 +185,7 @@ class WorkerMetrics:
             metrics.OPEN_WINDOWS: {},
             metrics.JOIN_EVENTS: {},
             metrics.VIEW_BYTES: {},
+            metrics.LEFT_OUT: {},
         }
         unrepaired: dict[tuple[str, ...], float] = {}
         marks: dict[tuple[str, ...], float] = {}

@@ -54,8 +54,8 @@ class Shops:
         for deletion in admin.delete_records(ends).values():
             deletion.result(60)
 
-    def plan(self) -> dict[str, dict]:
-        changes = json.loads(self.views.commands.run("plan", "--format", "json").out)["changes"]
+    def plan(self, *options: str) -> dict[str, dict]:
+        changes = json.loads(self.views.commands.run("plan", "--format", "json", *options).out)["changes"]
         return {change["name"]: change for change in changes}
 
     def fail_to_catch_up(self) -> str:
@@ -77,11 +77,15 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     shops.sell(20)
     views.catch_up("--pipelines", "shops")
     shops.declare(OLDER_SQL)
+    views.commands.run("apply", "--yes")
     shops.sell(20)
     views.catch_up()
+    assert shops.plan() == {}
+    assert shops.plan("--drop-removed")["sizes"]["losses"]
+    assert "would discard the state of sizes" in views.commands.run("worker", "--generation", "1", code=1).err
     shops.declare(SQL)
     shops.sell(20)
-    views.catch_up()
+    views.commands.run("apply")
     assert views.differences() == {}
 
     rows = views.read("sizes")
@@ -92,6 +96,7 @@ def test_a_left_out_view_catches_up_unless_its_records_are_gone(shops):
     error = shops.fail_to_catch_up()
     assert "Error: sizes cannot continue" in error
     assert "fluvial apply --rebuild sizes" in error
+    assert "while it was left out" in shops.plan()["sizes"]["reasons"][0]
     assert views.read("sizes") == rows
     assert views.differences("shops,visited") == {}
 

@@ -9,6 +9,7 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from fluvial.avro.registry import Registry
+from fluvial.correct.rebuild.deployed import delete_checkpoints
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.diagnostics.progress import ProgressStep
 from fluvial.errors import CheckpointError
@@ -208,3 +209,21 @@ async def test_new_sink_starts_at_the_first_available_rows_and_detects_later_gap
         with pytest.raises(MissingOffsetsError, match=r"\[1\] from offset 0: .* 4 offsets were deleted"):
             async with running_sink(kafka, keyspace, topic, declared, target, group=group) as sink:
                 await eventually(lambda: sink.sink.app.failure is not None)
+
+
+@pytest.mark.extended
+def test_only_a_new_pipeline_starts_with_a_shortened_log(kafka: KafkaSettings, tmp_path: Path) -> None:
+    with isolated_pipeline(kafka, tmp_path) as isolated:
+        isolated.publish(readings(0, 30))
+        delete_before(kafka, isolated.topic, 10)
+        line = isolated.process()
+        assert (line.records, line.skipped) == (20, 0)
+
+        delete_checkpoints(isolated.settings, [isolated.topic])
+        isolated.publish(readings(30, 10))
+        assert isolated.process().records == 30
+
+        delete_checkpoints(isolated.settings, [isolated.topic])
+        delete_before(kafka, isolated.topic, 20)
+        error = commands(isolated, tmp_path).run("worker", code=1).err
+        assert f"{isolated.minute.name} cannot continue: cannot read {isolated.topic}[0] from offset 10" in error

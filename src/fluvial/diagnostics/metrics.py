@@ -96,6 +96,7 @@ OPEN_WINDOWS = _metric("fluvial_worker_open_windows", "gauge", "windows", "worke
 JOIN_EVENTS = _metric("fluvial_join_waiting_events", "gauge", "records", "worker", "Events of both sides of a join that this process keeps in memory.", "pipeline")
 VIEW_CHANGES = _metric("fluvial_view_changes_total", "counter", "rows", "worker", "Rows that were added to a view or removed from it. An update counts as both.", "view change")
 VIEW_FAILURES = _metric("fluvial_view_failures_total", "counter", "rows", "worker", "Reports of rows and groups that a view leaves out, because an expression fails or the row is too large.", "view")
+LEFT_OUT = _metric("fluvial_worker_left_out_offsets", "gauge", "offsets", "worker", "Offsets by which a view or pipeline is behind that has a state, but does not run.", "pipeline")
 VIEW_BYTES = _metric("fluvial_view_cache_bytes", "gauge", "bytes", "worker", "Size of the rows that this process stores for a view.", "view")
 VIEW_LAG = _metric("fluvial_view_lag_seconds", "gauge", "seconds", "worker", "Age of the oldest record, of a table or a repartition, that a view has yet to compute; 0 if there is none.", "view")
 WORKER_BATCH_RECORDS = _metric("fluvial_worker_batch_records", "histogram", "records", "worker", "Records per fetched batch.", "", COUNTS)

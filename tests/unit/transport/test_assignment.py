@@ -59,3 +59,12 @@ def test_members_with_the_default_assignor_can_lead_and_follow():
     assert StickyAssignor.name == RoundRobinPartitionAssignor.name
     for order in (members, dict(reversed(members.items())), members):
         assert set(rebalance(order, {"readings": 4}).values()) == {"new", "old"}
+
+
+def test_an_assignment_for_other_topics_is_stale():
+    assignor = StickyAssignor()
+    cluster = SimpleNamespace(partitions_for_topic=lambda topic: {0})
+    for assignment in assignor.assign(cluster, dict.fromkeys("xyz", assignor.metadata(["a", "b"]))).values():
+        assert not assignor.is_stale(assignment, {"a", "b"})
+        assert assignor.is_stale(assignment, {"a"})
+        assert assignor.is_stale(assignment, {"a", "b", "c"})

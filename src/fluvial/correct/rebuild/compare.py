@@ -37,7 +37,7 @@ def pipeline_changes(pipeline: PlannedPipeline, plan: TopicPlan, deployed: Deplo
         reasons += describe_changes(deployed.description(pipeline.name), describe_pipeline(pipeline))
     for rule in plan.alerts.get(pipeline.name, ()):
         reasons += _rule_changes(rule, pipeline, deployed)
-    return reasons + list(_rebuild_failures(pipeline, deployed))
+    return reasons + (list(_rebuild_failures(pipeline, deployed)) or missed_records(pipeline.name, deployed))
 
 
 def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
@@ -55,7 +55,18 @@ def view_changes(view: PlannedView, deployed: Deployed) -> list[str]:
         reasons = sorted(duckdb_changes) + [reason for reason in reasons if reason != _UNDESCRIBED]
     if stored and reasons == [_UNDESCRIBED]:
         reasons = ["its plan differs from the one that the workers have computed, as it can after an upgrade"]
-    return reasons + list(_rebuild_failures(view, deployed))
+    return reasons + (list(_rebuild_failures(view, deployed)) or missed_records(view.name, deployed))
+
+
+def missed_records(owner: str, deployed: Deployed) -> list[str]:
+    """Return which topics have lost records while a view or pipeline was left out."""
+    topics = set()
+    for state in deployed.states_by_owner.get(owner, ()):
+        first_offsets = dict(enumerate(deployed.log(state.topic).first_offsets))
+        # One that runs may be ahead of its checkpoint.
+        if state.is_left_out and state.next_offset < first_offsets.get(state.partition, 0):
+            topics.add(state.topic)
+    return [f"Kafka has deleted records of {topic} while it was left out" for topic in sorted(topics)]
 
 
 def keeps_its_columns(
@@ -120,7 +131,7 @@ def removed_pipelines(declared: Collection[PlannedPipeline | PlannedView], deplo
     """Return the pipelines and views that have a state but are no longer declared."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
-    names.update(deployed.states_by_owner())
+    names.update(deployed.states_by_owner)
     names |= {name for name in rebuilds if "." not in name}
     names -= {one.name for one in declared}
     names -= {writer_of(one) for one in declared if isinstance(one, PlannedPipeline)}

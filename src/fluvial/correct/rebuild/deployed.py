@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from fluvial.correct.rebuild import ChangeError
@@ -27,7 +28,7 @@ class StoredOperator(NamedTuple):
     is_left_out: bool = False
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Deployed:
     """What Kafka has of a deployment.
 
@@ -66,8 +67,9 @@ class Deployed:
             if (component := manifest.values["components"].get(operator)) is not None:
                 yield _describe_component(place, component)
 
+    @cached_property
     def states_by_owner(self) -> dict[str, list[StoredOperator]]:
-        """Return the states that workers would continue, by view, pipeline or rekeyed topic, whether declared or not."""
+        """The states that workers would continue, by view, pipeline or rekeyed topic, whether declared or not."""
         states: dict[str, list[StoredOperator]] = {}
         for place, manifest in self.manifests.items():
             for component in add_owners(manifest.values["components"]).values():
@@ -79,7 +81,7 @@ class Deployed:
     def left_out_owners(self) -> list[str]:
         """Return those whose state a worker has only passed on."""
         return sorted(
-            owner for owner, states in self.states_by_owner().items() if any(state.is_left_out for state in states)
+            owner for owner, states in self.states_by_owner.items() if any(state.is_left_out for state in states)
         )
 
     def current(self, operator: str, owner: str) -> list[StoredOperator]:

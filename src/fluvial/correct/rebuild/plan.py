@@ -20,6 +20,12 @@ from fluvial.correct.rebuild.copies import INTERRUPTED, CopyChange, CopyPlanner,
 from fluvial.correct.rebuild.deployed import read_deployed
 from fluvial.correct.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner, widest
+from fluvial.correct.rebuild.removed_views import (
+    find_irreplaceable_views,
+    plan_suspension,
+    refuse_to_discard_views,
+    resume_views,
+)
 from fluvial.correct.rebuild.replays import needs_written_rows, replays_to_repeat
 from fluvial.correct.rebuild.steps import Step, with_dependents
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
@@ -68,7 +74,8 @@ class _ChangePlanner:
         self._rows = rows
         self._pipelines = catalog.select(settings.worker.pipelines)
         self._plans = catalog.plans(settings.worker.pipelines)
-        self._deployed = read_deployed(settings, self._plans)
+        views = catalog.select_views(settings.worker.pipelines)
+        self._deployed, self._resumed_views = resume_views(views, read_deployed(settings, self._plans))
         self._deployment = self._deployed.deployment
         self._rebuilds = RebuildPlanner(
             settings, catalog, registry, self._deployed, rows, settings.worker.archive or ""
@@ -88,10 +95,7 @@ class _ChangePlanner:
         self._external = {topic.name: topic for topic in catalog.external_topics(settings.worker.pipelines)}
         self._copies: list[CopyChange] = []
         self._new_copies: dict[str, NewCopy] = {}
-        self._views = {
-            view.name: ViewPlanner(view, self._sources, self._rebuilds, options)
-            for view in catalog.select_views(settings.worker.pipelines)
-        }
+        self._views = {view.name: ViewPlanner(view, self._sources, self._rebuilds, options) for view in views}
         self._added_views = {name for name, planner in self._views.items() if planner.is_added}
         # All that can be rebuilt.
         self._names = {*self._steps, *self._views}
@@ -124,19 +128,25 @@ class _ChangePlanner:
                 rebuilds[name] = replace(rebuild, status=status)
                 changes.append(change)
             elif name in rebuilds and rebuilds[name].is_unfinished:
-                changes.append(self._describe_unfinished(name, rebuilds[name]))
+                changes.append(self._resumed_views.get(name) or self._describe_unfinished(name, rebuilds[name]))
         removed = removed_pipelines(self._catalog.select_results(), self._deployed)
         dropped = self._tables_to_drop(removed)
-        for name in dict.fromkeys([*removed, *dropped]):
-            rebuilds[name] = self._removal(name)
-            changes.append(self._describe_removal(name, dropped))
+        suspended, discarded = self._divide_undeclared_views()
+        for name in dict.fromkeys([*removed, *dropped, *discarded]):
+            if name in suspended:
+                rebuilds[name], change = plan_suspension(name, self._deployed)
+            else:
+                rebuilds[name] = self._removal(name)
+                change = self._describe_removal(name, [*dropped, *discarded])
+            changes.append(change)
         changed = {change.name for change in changes}
+        abandoned_topics = set(find_abandoned_topics(self._sources, changed)).difference(*suspended.values())
         return ChangePlan(
             tuple(changes),
             replace(self._deployment, rebuilds=rebuilds, recorded_generation=self._settings.worker.generation),
             tuple(name for name in (*self._tables, *self._views) if name not in changed),
             tuple(rule_notes(self._plans, self._catalog.alerts, self._deployed)),
-            (*self._lost_topics, *find_abandoned_topics(self._sources, changed)),
+            (*self._lost_topics, *sorted(abandoned_topics)),
             tuple(dropped),
             tuple(self._copies),
         )
@@ -370,6 +380,14 @@ class _ChangePlanner:
         window = pipeline.window
         stored = self._deployed.description(pipeline.name).get("window")
         return window.is_tiled and stored != window.describe() and not self._tables[pipeline.name].replaced_because
+
+    def _divide_undeclared_views(self) -> tuple[dict[str, set[str]], list[str]]:
+        """Return those whose irreplaceable state stays, with their topics, and those that the user drops."""
+        declared = {one.name for one in self._catalog.select_results()}
+        undeclared = find_irreplaceable_views(self._settings, self._deployed, declared)
+        discarded = sorted(undeclared) if self._options.drop_removed else []
+        refuse_to_discard_views(self._settings, self._deployed, {*self._names, *discarded})
+        return ({} if discarded else undeclared), discarded
 
     def _removal(self, name: str) -> Rebuild:
         before = self._deployment.rebuilds.get(name, Rebuild("", 0))

@@ -11,6 +11,7 @@ from fluvial.correct.rebuild.compare import has_state
 from fluvial.correct.rebuild.deployed import Deployed, read_deployed
 from fluvial.correct.rebuild.new_views import require_whole_logs
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
+from fluvial.correct.rebuild.removed_views import refuse_to_discard_views
 from fluvial.correct.rebuild.replays import replays_to_repeat
 from fluvial.correct.rebuild.stored_rows import StoredRows
 from fluvial.errors import FluvialError
@@ -46,6 +47,7 @@ def record_raised_generation(
         deployed = read_deployed(settings, catalog.plans(settings.worker.pipelines))
     except ChangeError:
         return deployment  # other workers have a higher generation, whose rows win
+    refuse_to_discard_views(settings, deployed, [view.name for view in catalog.select_views(settings.worker.pipelines)])
     rebuilds = dict(deployment.rebuilds)
     if deployed.is_generation_raised:
         # A pipeline that this worker does not run has no state in the new generation: `fluvial apply` can add it again.
