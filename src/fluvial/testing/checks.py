@@ -27,7 +27,7 @@ from fluvial.testing.inputs import TopicInput
 from fluvial.testing.loop import Trace
 from fluvial.testing.memory import Deployment, declaration_of, milliseconds
 from fluvial.testing.simulation import PARTITIONS, Message, Simulation, Views, draw_plan
-from fluvial.transport.dead_letters import EXPRESSION_ERROR
+from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
 from fluvial.transport.deletions import DELETED_HEADER
 from fluvial.verify.oracle.batch import batch_rows
 from fluvial.verify.oracle.comparison import WRITETIME, as_table, bits, identity
@@ -261,7 +261,11 @@ class Checks:
         for topic, plan in self._plans.items():
             names = {p.name for p in plan.pipelines}
             # The failing expressions of views are no bad records.
-            letters = [e for e in self.events(plan.dead_letter_topic) if e["error_type"] != EXPRESSION_ERROR]
+            letters = [
+                e
+                for e in self.events(plan.dead_letter_topic)
+                if e["error_type"] not in (EXPRESSION_ERROR, ROW_TOO_LARGE)
+            ]
             actual = {(e["partition"], e["offset"]): e["payload"] for e in letters}
             bad = {(p, d.offset) for (n, p, _), o in self.oracle.items() for d in o.dead if n in names}
             if not names:  # the topic is only rekeyed

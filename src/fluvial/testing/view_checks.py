@@ -15,6 +15,9 @@ from fluvial.columnar.view_rows import restore_rows
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.engine.layout import EVENT
 from fluvial.plan.views.database import open_database
+from fluvial.plan.views.memory_meter import (
+    LimitExceededError,
+)
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.testing.cassandra import Key, RowCells, python_value
@@ -93,8 +96,12 @@ class ViewChecks:
         """Check that each quorum, and each replica after a repair, has exactly the rows of the view's query."""
         simulation = self._simulation
         name = self._view.name
+        if any(ledger.get(name, {}).get("oversized") for _, _, ledger in simulation.ledgers()):
+            return  # SQL cannot say what remains without the rows that are left out
         try:
             expected = self._compute_reference()
+        except LimitExceededError:
+            return  # workers divide rows that are only too large together, but the reference cannot
         except duckdb.Error as error:
             topics = [simulation.deployment.plans[topic].dead_letter_topic for topic in self._view.topics.values()]
             if all(

@@ -4,16 +4,24 @@ import math
 from bisect import bisect
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, takewhile
 from typing import Any, Literal
 
+import duckdb
 import numpy as np
 import pyarrow as pa
 
 from fluvial.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
 from fluvial.declare.views import SqlTable, View
 from fluvial.plan.views.database import quote_name
+from fluvial.plan.views.memory_meter import (
+    MAX_RESULT_BYTES,
+    Limits,
+    enforce_limits,
+)
+from fluvial.plan.views.metering import meter_query
 from fluvial.plan.views.table_schemas import origin_columns
 
 Row = Sequence[Any]
@@ -43,7 +51,8 @@ class ViewReference:
                 f"({columns}, {_ARRIVAL} BIGINT, {_PARTITION} INTEGER, {TOMBSTONE} BOOLEAN)"
             )
             self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {_select_current_rows(table)}")
-        for view in views:
+        self._views = {view.name: view for view in views}
+        for view in self._views.values():
             self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
 
     def schema_of(self, table_name: str) -> pa.Schema:
@@ -61,8 +70,21 @@ class ViewReference:
         self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {_PARTITION}")
         self._connection.unregister("__records")
 
+    def check_limits(self, view_name: str) -> None:
+        """Raise a `LimitExceededError` if computing a view would build values that exhaust the memory.
+
+        This is a separate run, so that the expected rows come from the unchanged text.
+        """
+        if all(meter_query(view.select) == view.select for view in self._views.values()):
+            return
+        definitions = (f"{quote_name(name)} AS ({meter_query(view.select)}\n)" for name, view in self._views.items())
+        limits = Limits(value_bytes=MAX_RESULT_BYTES, is_per_vector=True)
+        with enforce_limits(limits), suppress(duckdb.BinderException, duckdb.ParserException):
+            self._execute(f"WITH {', '.join(definitions)} FROM {quote_name(view_name)} SELECT max(hash(COLUMNS(*)))")
+
     def compute(self, view_name: str, text_columns: Iterable[str] = ()) -> pa.Table:
         """Return the rows of a view, with some columns as text. Raises DuckDB's error if an expression fails for any row."""
+        self.check_limits(view_name)
         texts = ", ".join(f"{column}::VARCHAR AS {column}" for column in map(quote_name, text_columns))
         columns = f"* REPLACE ({texts})" if texts else "*"
         return self._connection.sql(f"SELECT {columns} FROM {quote_name(view_name)}").to_arrow_table()  # noqa: S608 -- quoted

@@ -25,17 +25,21 @@ _VARIABLE_TYPES = (pa.large_string(), pa.large_binary(), pa.string(), pa.binary(
 
 @dataclass(frozen=True, slots=True)
 class Failure:
-    """A row or group that is left out, because an expression fails for it.
+    """A row or group that is left out, because an expression fails for it, or because it exceeds a limit.
 
     Attributes:
         message: DuckDB's error.
         values: those that the expression has read, or that name the group, as texts by column.
         offset: that of the event, if the row is one.
+        table_row_id: its id, if it is a row of the table.
+        is_oversized: whether it exceeds a limit.
     """
 
     message: str
     values: Mapping[str, str | None]
     offset: int | None = None
+    table_row_id: int | None = None
+    is_oversized: bool = False
 
 
 def numbers_of(rows: pa.Table, column: str) -> I64:
@@ -67,6 +71,39 @@ def take_rows(rows: pa.Table, chosen: I64 | Mask) -> pa.Table:
     if len(chosen) == len(rows) and (chosen[1:] > chosen[:-1]).all():
         return rows.combine_chunks()
     return rows.take(pa.array(chosen))
+
+
+def split_rows(rows: pa.Table) -> list[pa.Table]:
+    """Return up to four consecutive parts of several rows."""
+    size = -(-len(rows) // 4)
+    return [rows.slice(first, size) for first in range(0, len(rows), size)]
+
+
+def measure_each_row(rows: pa.Table) -> I64:
+    """Return the size of each row, as `measure_rows` counts it."""
+    sizes = np.full(len(rows), 8 * rows.num_columns, np.int64)
+    for column in rows.columns:
+        if len(rows) and not pa.types.is_primitive(column.type):
+            sizes += np.concatenate([_measure_each_value(chunk) for chunk in column.chunks]) - 8
+    return sizes
+
+
+def _measure_each_value(values: pa.Array) -> I64:
+    kind = values.type
+    sizes = np.full(len(values), 8, np.int64)
+    if pa.types.is_struct(kind):
+        return sum(map(_measure_each_value, values.flatten()), np.zeros_like(sizes))
+    if pa.types.is_map(kind):
+        present = values.drop_null()
+        entries = pa.ListArray.from_arrays(present.offsets, present.values)
+        sizes[np.asarray(values.is_valid())] = _measure_each_value(entries)
+    elif pa.types.is_nested(kind):
+        ends = np.cumsum(pc.list_value_length(values).fill_null(0).to_numpy())
+        bytes_before_item = np.append(0, np.cumsum(_measure_each_value(values.flatten())))
+        sizes += np.diff(bytes_before_item[ends], prepend=0)
+    elif kind in _VARIABLE_TYPES:
+        sizes += pc.binary_length(values).fill_null(0).to_numpy()
+    return sizes
 
 
 def measure_rows(rows: pa.Table) -> int:

@@ -1,8 +1,10 @@
 """Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import chain
 
+import numpy as np
 import pyarrow as pa
 
 from fluvial.engine.snapshots import State, part_of, with_prefix
@@ -22,29 +24,28 @@ from fluvial.plan.views.nodes import (
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.accumulating import Accumulator
-from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.changes import (
     Failure,
     chain_changes,
     consolidate,
     measure_rows,
     numbers_of,
+    take_rows,
     with_columns,
 )
 from fluvial.stream_apps.operators.views.erasure import Purges
 from fluvial.stream_apps.operators.views.folding import Folder
 from fluvial.stream_apps.operators.views.hashing import mix
 from fluvial.stream_apps.operators.views.joining import Joiner
-from fluvial.stream_apps.operators.views.mapping import Mapper
+from fluvial.stream_apps.operators.views.map_queue import MapQueue
 from fluvial.stream_apps.operators.views.packing import can_wait
-from fluvial.stream_apps.operators.views.portions import count_portion_rows
 from fluvial.stream_apps.operators.views.ranking import Ranker
-from fluvial.stream_apps.operators.views.recomputing import Recomputer
-from fluvial.stream_apps.operators.views.segments import Segment, serialize_rows
+from fluvial.stream_apps.operators.views.recomputing import INITIAL_MEMORY_MB, Recomputer
+from fluvial.stream_apps.operators.views.segments import Segment
 from fluvial.stream_apps.operators.views.stateful import StatefulNode
 from fluvial.stream_apps.operators.views.summaries import Summary
 from fluvial.stream_apps.operators.views.tables import StoredTable
-from fluvial.stream_apps.operators.views.workspace import MEMORY_HINT, TooManyRowsError, Workspace
+from fluvial.stream_apps.operators.views.workspace import Workspace
 
 # Where the changes of the table arrive. Those of an exchange arrive under its number.
 TABLE = -1
@@ -81,8 +82,8 @@ class Dataflow:
         self._place = place
         self._workspace = workspace
         own = {number: node for number, node in enumerate(view.nodes) if node.traits.place == place}
-        self._mappers = {
-            number: Mapper(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
+        self._maps = {
+            number: MapQueue(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
         }
         self._table = table
         self._last_readers = {one: node for node in view.nodes for one in node.inputs}
@@ -90,8 +91,13 @@ class Dataflow:
             number: self._open_node(node, partition) for number, node in own.items() if isinstance(node, Recompute)
         }
         self.purges = Purges(view, place)
-        #: The changes since the last refresh, and under its number those that a multiplying `Map` has postponed.
+        #: The changes since the last refresh.
         self.inbox: dict[int, list[Segment]] = {}
+        #: The limit that decides which groups are too large. Only marks change it, so it follows from the log.
+        self.memory_mb = INITIAL_MEMORY_MB
+        self._recomputers = [runner for runner in self.stateful.values() if isinstance(runner, Recomputer)]
+        # The oversized rows of nodes that do not notice when such a row is removed.
+        self._untracked_oversized = 0
 
     def _open_node(self, node: Recompute, partition: int) -> StatefulNode:
         arguments = (self._view.types, self._workspace, partition)
@@ -109,12 +115,34 @@ class Dataflow:
     @property
     def is_dirty(self) -> bool:
         """Whether a refresh has anything to do."""
-        return bool(self.inbox or self.purges.pending) or any(runner.is_dirty for runner in self.stateful.values())
+        has_changes = bool(self.inbox or self.purges.pending or self._postponed)
+        return has_changes or any(runner.is_dirty for runner in self.stateful.values())
 
     @property
     def is_behind(self) -> bool:
         """Whether the last refresh has left work that waiting would not reduce."""
         return any(runner.is_behind() for runner in self.stateful.values())
+
+    @property
+    def _postponed(self) -> dict[int, list[Segment]]:
+        return {number: queue.waiting for number, queue in self._maps.items() if queue.waiting}
+
+    @property
+    def needs_memory(self) -> bool:
+        """Whether it leaves out groups that a higher memory limit may bring back."""
+        return any(len(runner.oversized) for runner in self._recomputers)
+
+    def count_oversized(self) -> int:
+        """Return how many rows and groups are left out because they exceed a limit."""
+        rows = sum(len(queue.oversized_ids) for queue in self._maps.values())
+        groups = sum(len(runner.oversized) for runner in self._recomputers)
+        return rows + groups + self._untracked_oversized
+
+    def set_memory(self, memory_mb: int) -> None:
+        """Apply the memory limit of a mark."""
+        self.memory_mb = memory_mb
+        for runner in self._recomputers:
+            runner.set_memory(memory_mb)
 
     def receive(self, channel: int, changes: pa.Buffer) -> None:
         """Keep serialized changes of `TABLE` or of an exchange for the next refresh. No bytes mean a purge."""
@@ -129,13 +157,14 @@ class Dataflow:
         packs = self.inbox.get(TABLE) if is_backlog and view.fold_of(self._place) else None
         if packs and can_wait(pa.concat_tables(one.open() for one in packs)):
             return Refreshed()
-        arrived = {channel: self._read_inbox(channel) for channel in self.inbox if channel not in self._mappers}
-        self.inbox = {channel: segments for channel, segments in self.inbox.items() if channel in self._mappers}
+        arrived = {channel: self._read_inbox(channel) for channel in self.inbox}
+        self.inbox = {}
         passes = [self._run_nodes(arrived, is_backlog=is_backlog)]
         # Joined rows are larger than their records, but later nodes often reduce them again.
         while self.is_behind and len(passes) < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES:
             passes.append(self._run_nodes({}, is_backlog=is_backlog))
-        refreshed = Refreshed(failures=[failure for one in passes for failure in one.failures])
+        failures = [failure for one in passes for failure in one.failures]
+        refreshed = Refreshed(failures=self._add_keys(failures, arrived.get(TABLE)))
         for number in sorted({number for one in passes for number in one.exchanged}):
             if len(changes := chain_changes([one.exchanged[number] for one in passes if number in one.exchanged])):
                 refreshed.exchanged[number] = changes
@@ -143,8 +172,24 @@ class Dataflow:
         if results and len(result := chain_changes(results)):
             refreshed.last_changes = result
             refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
-        refreshed.purged = self.purges.advance(self.stateful, self.inbox)
+        refreshed.purged = self.purges.advance(self.stateful, self._postponed)
         return refreshed
+
+    def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:
+        """Name the oversized rows of the table by their keys, which a node lacks if the query does not read them."""
+        row_ids = {failure.table_row_id for failure in failures} - {None}
+        if not row_ids or self._table is None or self._view.fold_of(self._place):
+            return failures
+        declared = self._table.declared
+        names = [name for name in dict.fromkeys((declared.key, *declared.primary_key)) if name]
+        keys: dict[int | None, dict[str, str | None]] = {}
+        # The store is only read for a row that has waited since an earlier refresh.
+        for rows in chain([] if table_changes is None else [table_changes], self._table.store.scan()):
+            for row in take_rows(rows.select([ID, *names]), np.isin(numbers_of(rows, ID), list(row_ids))).to_pylist():
+                keys[row[ID]] = {name: None if row[name] is None else str(row[name]) for name in names}
+            if len(keys) == len(row_ids):
+                break
+        return [replace(one, values={**keys.get(one.table_row_id, {}), **one.values}) for one in failures]
 
     def _read_inbox(self, channel: int) -> pa.Table:
         changes = pa.concat_tables(segment.open(self._columns_of(channel)) for segment in self.inbox[channel])
@@ -173,10 +218,8 @@ class Dataflow:
                 changes = arrived.get(TABLE)
             elif isinstance(node, Scan):
                 changes = _rename(arrived[TABLE], list(node.fields.values()), list(node.fields)) if arrived else None
-            elif isinstance(node, Map) and node.multiplies:
-                changes = self._multiply(number, inputs[0], refreshed.failures)
             elif isinstance(node, Map):
-                changes = None if inputs[0] is None else self._mappers[number].apply(inputs[0], refreshed.failures)
+                changes = self._maps[number].refresh(inputs[0], refreshed.failures)
             else:
                 changes = _unite(inputs)
             if changes is not None and len(changes):
@@ -188,7 +231,10 @@ class Dataflow:
         self, number: int, inputs: list[pa.Table | None], failures: list[Failure], *, is_backlog: bool
     ) -> pa.Table:
         runner = self.stateful[number]
+        earlier_failures = len(failures)
         changes = runner.refresh(inputs, failures, is_backlog=is_backlog)
+        if isinstance(runner, Folder | Joiner):
+            self._untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
         if isinstance(runner, Summary) and runner.needs_input:
             parts = self._read_again(self._view.nodes[number].inputs[0])
             if parts is not None:
@@ -196,15 +242,15 @@ class Dataflow:
         return changes
 
     def _read_again(self, node: Node) -> Iterator[pa.Table] | None:
-        """Return all rows that a node has passed on, in parts; None while a join has changes left."""
+        """Return all rows that a node has passed on, in parts; None while a node has changes left."""
         number = self._view.nodes.index(node)
         if isinstance(node, Scan):
             assert self._table is not None
             return (_rename(rows, list(node.fields.values()), list(node.fields)) for rows in self._table.store.scan())
         if isinstance(node, Map):
             parts = self._read_again(node.inputs[0])
-            # Failures were reported the first time.
-            return None if parts is None else (self._mappers[number].apply(rows, []) for rows in parts)
+            queue = self._maps[number]
+            return None if parts is None or queue.waiting else queue.map_again(parts)
         joiner = self.stateful[number]
         assert isinstance(joiner, Joiner)
         return None if joiner.is_dirty else joiner.read_output()
@@ -213,43 +259,19 @@ class Dataflow:
         """Return the names of a channel's columns; None for those of the table."""
         if channel == TABLE:
             return None
-        node = self._view.nodes[channel]
-        return [ID, SIGN, *(node.columns if isinstance(node, Exchange) else node.inputs[0].columns)]
-
-    def _multiply(self, number: int, changes: pa.Table | None, failures: list[Failure]) -> pa.Table | None:
-        """Run a `Map` such as ``unnest`` over its oldest changes, until it has produced the rows of one refresh."""
-        if changes is not None:
-            self.receive(number, serialize_rows(changes.select(self._columns_of(number))))
-        queue = self.inbox.pop(number, [])
-        outputs: list[pa.Table] = []
-        while queue:
-            rows = queue[0].open(self._columns_of(number))
-            row_bytes = measure_rows(rows) // len(rows)
-            most_rows = count_portion_rows(row_bytes)
-            if 2 * sum(map(len, outputs)) > most_rows:
-                self.inbox[number] = queue
-                break
-            if len(rows) == 1:
-                # Its size may be that of the list which is unnested.
-                most_rows = self._workspace.count_fitting_rows(8 * rows.num_columns)
-            try:
-                outputs.append(self._mappers[number].apply(rows, failures, most_rows))
-                del queue[0]
-            except TooManyRowsError:
-                if len(rows) == 1:
-                    raise ViewResourceError(f"one row yields more than {most_rows:,} rows", hint=MEMORY_HINT) from None
-                size = -(-len(rows) // 4)
-                parts = (rows.slice(first, size) for first in range(0, len(rows), size))
-                queue[:1] = [Segment(self._workspace, serialize_rows(part), is_brief=True) for part in parts]
-        return consolidate(pa.concat_tables(outputs)) if len(outputs) > 1 else next(iter(outputs), None)
+        return [ID, SIGN, *self._view.nodes[channel].columns]
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         state: State = {
             f"inbox.{channel}.{number}": segment.state()
-            for channel, segments in self.inbox.items()
+            for channel, segments in (self.inbox | self._postponed).items()
             for number, segment in enumerate(segments)
         }
+        state["limits"] = np.array([self.memory_mb, self._untracked_oversized], np.int64)
+        for number, queue in self._maps.items():
+            if queue.oversized_ids:
+                state[f"oversized.{number}"] = np.array(sorted(queue.oversized_ids), np.int64)
         for number, runner in self.stateful.items():
             state |= with_prefix(f"node{number}", runner.state())
         return state | self.purges.state()
@@ -258,9 +280,14 @@ class Dataflow:
         """Take over what `state` has returned."""
         self.purges.restore(arrays)
         for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
-            self.inbox.setdefault(channel, []).append(
-                Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"])
-            )
+            segments = self._maps[channel].waiting if channel in self._maps else self.inbox.setdefault(channel, [])
+            segments.append(Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"]))
+        for name, row_ids in part_of("oversized", arrays).items():
+            self._maps[int(name)].oversized_ids = set(row_ids.tolist())
+        memory_mb = self._workspace.memory_bytes >> 20
+        if "limits" in arrays:  # checkpoints of 0.3 lack them
+            memory_mb, self._untracked_oversized = arrays["limits"].tolist()
+        self.set_memory(memory_mb)
         for number, runner in self.stateful.items():
             runner.restore(part_of(f"node{number}", arrays))
 

@@ -77,4 +77,4 @@ class Folder(Recomputer):
         else:
             sources = {_GROUP: _GROUP, ID: EVENT_IDS, SIGN: SIGN, **fields}
         events = unpack_events(packs, list(sources.values())).rename_columns(list(sources))
-        return events if self._mapper is None else self._mapper.apply(events, failures)
+        return events if self._mapper is None else self._mapper.apply_in_parts(events, failures)

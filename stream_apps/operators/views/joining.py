@@ -13,6 +13,10 @@ import pyarrow as pa
 
 from fluvial.columnar.records import I64
 from fluvial.engine.snapshots import State
+from fluvial.plan.views.memory_meter import (
+    LimitExceededError,
+    Limits,
+)
 from fluvial.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, DeltaJoin, columns_in
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import (
@@ -21,6 +25,8 @@ from fluvial.stream_apps.operators.views.changes import (
     drop_unchanged,
     has_removals,
     keys_of,
+    measure_each_row,
+    measure_rows,
     numbers_of,
     starts_of,
     take_rows,
@@ -35,12 +41,14 @@ from fluvial.stream_apps.operators.views.regions import Regions
 from fluvial.stream_apps.operators.views.runs import Key
 from fluvial.stream_apps.operators.views.stateful import StatefulNode
 from fluvial.stream_apps.operators.views.store import KEY_COLUMNS, WIDE_ROWS, Store
-from fluvial.stream_apps.operators.views.workspace import ExpressionError, TooManyRowsError, Workspace
+from fluvial.stream_apps.operators.views.workspace import ExpressionError, Workspace
 
 # Each step reads up to a portion, even if few of these rows match.
 STEPS_PER_REFRESH = 8
 # In a backlog, updates wait for so many batches: a row that changes in each of them then revisits its matches only once.
 COALESCED_BATCHES = 32
+# Portions follow from the mean size of rows. This bounds the copies of one that is far larger.
+MAX_JOINED_BYTES = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +85,8 @@ class Joiner(StatefulNode):
             queue.append(changes)
         outputs: list[pa.Table] = []
         while len(outputs) < STEPS_PER_REFRESH and 2 * sum(map(len, outputs)) <= self._portion_rows:
+            if 2 * sum(map(measure_rows, outputs)) > MAX_JOINED_BYTES:
+                break
             if self._started[self._side]:
                 outputs.append(self._continue_batch(failures))
                 continue
@@ -137,8 +147,9 @@ class Joiner(StatefulNode):
         ends = 1 + np.flatnonzero(np.roll(starts_of(*keys_of(changes)), -1))
         regions, region_of_change = self._find_partners(side, changes)
         candidates = other.count(regions)[region_of_change]
-        if progress.partner or candidates[0] > most_rows:
-            partners, next_partner = other.read_page(regions[:1], progress.partner, most_rows)
+        page_rows = min(most_rows, 1 + MAX_JOINED_BYTES // measure_rows(changes[: ends[0]]))
+        if progress.partner or candidates[0] > page_rows:
+            partners, next_partner = other.read_page(regions[:1], progress.partner, page_rows)
             joined = self._join(side, changes[: ends[0]], partners, failures)
             return joined, _Progress(progress.row + (0 if next_partner else int(ends[0])), next_partner)
         costs = np.cumsum(candidates)
@@ -152,7 +163,7 @@ class Joiner(StatefulNode):
             partners = other.read(regions[: region_of_change[end - 1] + 1].merged())
             try:
                 joined = self._join(side, changes[:end], partners, failures, most_rows if count > 1 else None)
-            except TooManyRowsError:
+            except LimitExceededError:
                 count //= 2
             else:
                 return joined, _Progress(progress.row + end)
@@ -176,7 +187,12 @@ class Joiner(StatefulNode):
             with_columns(rows.select(names), {ID: np.arange(len(rows))})
             for rows, names in zip(inputs, self._compared, strict=True)
         ]
-        pairs = self._find_pairs(numbered, failures, most_rows)
+        pair_failures: list[Failure] = []
+        pairs = self._find_pairs(numbered, pair_failures, most_rows)
+        if most_rows is not None:
+            sizes = (measure_each_row(rows)[numbers].sum() for rows, numbers in zip(inputs, pairs, strict=True))
+            Limits(result_bytes=MAX_JOINED_BYTES).check_result_bytes(sum(sizes))
+        failures += pair_failures
         # In the order of the changes, which has a removal before the addition that replaces it.
         codes = np.sort(pairs[side] << 32 | pairs[1 - side])
         pairs[side] = codes >> 32
@@ -194,10 +210,12 @@ class Joiner(StatefulNode):
         """Return the ids of matching rows as int64[2, pairs]. A failure costs only its own pair, whatever the batch is."""
         left, right = inputs
         try:
-            pairs = self._isolator.run(inputs, failures, most_rows)
-        except ExpressionError as error:  # TRY does not cover everything
+            pairs = self._isolator.run(inputs, failures, Limits(result_rows=most_rows))
+        except (ExpressionError, LimitExceededError) as error:  # TRY does not cover everything
+            if isinstance(error, LimitExceededError) and most_rows is not None:
+                raise  # the caller continues with fewer changes
             if len(left) == len(right) == 1:
-                failures.append(self._isolator.describe(Regions.of_sorted(keys_of(left)), inputs, str(error)))
+                failures.append(self._isolator.describe(Regions.of_sorted(keys_of(left)), inputs, error))
                 return np.zeros((2, 0), np.int64)
         else:
             return np.stack([numbers_of(pairs, name) for name in pairs.schema.names])

@@ -26,6 +26,8 @@ ERASURE_HEADER = "fluvial-erase"
 ALERT_HEADER = "fluvial-alerts"
 # Followed by the name of a view. The value is its generation.
 REFRESH_HEADER = "fluvial-refresh."
+# On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
+MEMORY_HEADER = "fluvial-view-memory"
 _BUCKETS = 256
 
 
@@ -35,6 +37,17 @@ def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> P
     if plan.upstream is None:
         return ProducerRecord(MARK_KEY, None, headers, partition)
     return ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), partition)
+
+
+def with_memory_limit(mark: ProducerRecord, memory_mb: int) -> ProducerRecord:
+    """Return a refresh mark that also sets the memory limit."""
+    return ProducerRecord(mark.key, None, (*mark.headers, (MEMORY_HEADER, b"%d" % memory_mb)), mark.partition)
+
+
+def read_memory_limit(records: RecordColumns, row: int) -> int | None:
+    """Return the memory limit in MB that a mark sets, if it has a valid one."""
+    value = header_value(records, row, MEMORY_HEADER) or b""
+    return int(value) if value.isdigit() and len(value) < 10 else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,13 +44,16 @@ from fluvial.stream_apps.operators.views.marks import (
     ErasureMark,
     mark_record,
     read_erasure_marks,
+    read_memory_limit,
+    with_memory_limit,
 )
 from fluvial.stream_apps.operators.views.packing import open_table
 from fluvial.stream_apps.operators.views.segments import serialize_rows
 from fluvial.stream_apps.operators.views.shuffle import Piece, Receiver, cut_pieces
 from fluvial.stream_apps.operators.views.store import Store
 from fluvial.stream_apps.operators.views.workspace import open_workspace
-from fluvial.transport.dead_letters import EXPRESSION_ERROR, DeadLetter, report_left_out_row
+from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
+from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import null_value_longs
 
 # Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
@@ -212,6 +215,8 @@ class ViewOperator(Operator):
         if self.dataflow.purges.pending:
             self.erasures += 1
             self._purged_at = offset
+        if not is_backlog and (memory_mb := read_memory_limit(flow.records, record_row)):
+            self.dataflow.set_memory(memory_mb)
         started = self._workspace.cpu_seconds
         refreshed = self.dataflow.refresh(is_backlog=is_backlog)
         self._statement_seconds = self._workspace.cpu_seconds - started
@@ -252,7 +257,12 @@ class ViewOperator(Operator):
         values = {describe(column): text for column, text in failure.values.items()}
         offset = offset if failure.offset is None else failure.offset
         record = (self._context.plan.topic, self._context.partition, offset, time_ms)
-        return report_left_out_row(self.name, EXPRESSION_ERROR, describe(failure.message[:1000]), values, record)
+        error_type = ROW_TOO_LARGE if failure.is_oversized else EXPRESSION_ERROR
+        letter = report_left_out_row(self.name, error_type, describe(failure.message[:1000]), values, record)
+        key = None if self._table is None else values.get(self._table.declared.key or "")
+        if key is None or not failure.is_oversized:
+            return letter
+        return DeadLetter(key.encode(), letter.fields | {"key": key.encode()})
 
     def flush(self, request: Flush, output: StageOutput) -> None:
         """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
@@ -278,21 +288,33 @@ class ViewOperator(Operator):
             self._awaits_alert_mark = True
             self._awaits_mark = True
             context = self._context
-            output.marks.append(mark.as_record(context.plan, context.partition, self.name, context.generation))
+            self._add_mark(mark.as_record(context.plan, context.partition, self.name, context.generation), output)
+
+    @property
+    def _can_retry_groups(self) -> bool:
+        """Whether this worker has more memory than the one that has left out groups."""
+        return self._context.settings.view_memory_mb > self.dataflow.memory_mb and self.dataflow.needs_memory
+
+    def _add_mark(self, mark: ProducerRecord, output: StageOutput) -> None:
+        memory_mb = self._context.settings.view_memory_mb
+        output.marks.append(mark if memory_mb == self.dataflow.memory_mb else with_memory_limit(mark, memory_mb))
 
     def _request_refresh(self, output: StageOutput) -> None:
-        if self._awaits_mark or not self.dataflow.is_dirty:
+        if self._awaits_mark or not (self.dataflow.is_dirty or self._can_retry_groups):
             return
         self._awaits_mark = True
         self._marked_at = self._timer.now
         context = self._context
-        output.marks.append(mark_record(context.plan, context.partition, self._mark_header, b"%d" % context.generation))
+        mark = mark_record(context.plan, context.partition, self._mark_header, b"%d" % context.generation)
+        self._add_mark(mark, output)
 
     def ledger(self) -> dict[str, int]:
         """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
         counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
+        if oversized := self.dataflow.count_oversized():
+            counts["oversized"] = oversized
         offsets = self._list_pending_alerts()[:1]
-        offsets += [self._published_before] if self.dataflow.is_dirty else []
+        offsets += [self._published_before] if self.dataflow.is_dirty or self._can_retry_groups else []
         return counts | ({"holds_rows": 1, "published_before": min(offsets)} if offsets else {})
 
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:

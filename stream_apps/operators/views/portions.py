@@ -15,6 +15,8 @@ from fluvial.stream_apps.operators.views.store import Store
 
 ROWS_PER_REFRESH = 400_000
 BYTES_PER_REFRESH = 16 << 20
+# The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
+STATEMENTS_PER_REFRESH = 200
 # A node with more dirty regions postpones none, and keeps only one for each scope.
 MOST_DIRTY_REGIONS = 200_000
 

@@ -10,6 +10,13 @@ import pyarrow as pa
 
 from fluvial.columnar.records import I64
 from fluvial.engine.snapshots import State
+from fluvial.plan.views.memory_meter import (
+    MAX_RESULT_BYTES,
+    MAX_RESULT_ROWS,
+    MAX_VALUE_BYTES,
+    LimitExceededError,
+    Limits,
+)
 from fluvial.plan.views.nodes import (
     ID,
     IDENTITY,
@@ -23,13 +30,13 @@ from fluvial.plan.views.nodes import (
     Total,
 )
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,
     Failure,
     find_difference,
     is_among,
     keys_of,
+    measure_rows,
     number_repetitions,
     numbers_of,
     take_rows,
@@ -40,6 +47,7 @@ from fluvial.stream_apps.operators.views.hashing import hash_contents, hash_rows
 from fluvial.stream_apps.operators.views.isolation import FailureIsolator
 from fluvial.stream_apps.operators.views.portions import (
     MOST_DIRTY_REGIONS,
+    STATEMENTS_PER_REFRESH,
     count_changes,
     count_portion_rows,
     limit_regions,
@@ -52,15 +60,14 @@ from fluvial.stream_apps.operators.views.store import KEY_COLUMNS, Store
 from fluvial.stream_apps.operators.views.workspace import (
     MEMORY_HINT,
     ExpressionError,
-    TooManyRowsError,
     Workspace,
     select_list,
 )
 
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
 READS_PER_CHANGE = 4
-# The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
-STATEMENTS_PER_REFRESH = 200
+# The memory limit of a view until a mark in its log sets another.
+INITIAL_MEMORY_MB = 1024
 
 
 class Recomputer(StatefulNode):
@@ -69,6 +76,7 @@ class Recomputer(StatefulNode):
     Attributes:
         stores: one for each input, and the last one for the output.
         dirty: the regions whose output may be outdated.
+        oversized: the regions whose output is left out, or lacks rows, because they exceed a limit.
         rows_read: how many stored rows the last refresh has read.
     """
 
@@ -100,6 +108,8 @@ class Recomputer(StatefulNode):
         )
         # The totals whose statement has failed. They have no row to update, so their next change recomputes them.
         self._failed = NO_REGIONS
+        self.oversized = NO_REGIONS
+        self._memory_mb = INITIAL_MEMORY_MB
         self._credit = 0
         # Where the last refresh has stopped, so that busy scopes do not keep the others waiting.
         self._last_scope = 0
@@ -130,10 +140,23 @@ class Recomputer(StatefulNode):
         if len(self.dirty):
             # At least twice the changes, in order to keep up with them.
             most_rows = max(count_portion_rows(self._row_bytes), 2 * changed_bytes // self._row_bytes)
+            most_rows = min(most_rows, self._fitting_rows // 2)
             outputs.append(self._recompute_dirty(most_rows, failures, is_backlog=is_backlog))
             self.dirty = limit_regions(self.dirty)
         self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
         return pa.concat_tables(outputs).select([ID, SIGN, *self._node.columns])
+
+    def set_memory(self, memory_mb: int) -> None:
+        """Apply a memory limit that the log has set. With a higher one, compute again what was too large."""
+        if memory_mb > self._memory_mb:
+            self.dirty |= self.oversized
+            self.oversized = NO_REGIONS
+        self._memory_mb = memory_mb
+
+    @property
+    def _scope_bytes(self) -> int:
+        """The most that a refresh can read if it cannot divide it. Rows are copied while they are sorted."""
+        return (self._memory_mb << 20) // 8
 
     @property
     def _row_bytes(self) -> int:
@@ -145,6 +168,10 @@ class Recomputer(StatefulNode):
             has_changed = is_among(self._failed.scopes, changed_scopes)
             self.dirty |= self._failed[has_changed]
             self._failed = self._failed[~has_changed]
+        if len(self.oversized):
+            has_changed = is_among(self.oversized.scopes, changed_scopes)
+            self.dirty |= self.oversized[has_changed]
+            self.oversized = self.oversized[~has_changed]
 
     def _update_totals(self, changes: pa.Table) -> pa.Table:
         changes = take_rows(changes, ~is_among(numbers_of(changes, SCOPE), self.dirty.scopes))
@@ -190,11 +217,29 @@ class Recomputer(StatefulNode):
             needed = [regions[np.sort(turn)] for regions in needed]
             costs = costs[turn]
         self.rows_read = int(costs.sum())
-        if costs.max() > self._count_fitting_rows(most_rows):
-            raise ViewResourceError(
-                f"one scope of its step '{self._node.kind}' has {costs.max():,} rows", hint=MEMORY_HINT
-            )
+        if costs.max() > self._fitting_rows:
+            is_largest = np.arange(len(costs)) == costs.argmax()
+            self.dirty |= chosen[~is_largest]
+            return self._compute_if_fitting(chosen[is_largest], most_rows, failures)
         return self._compute(chosen, needed, most_rows, failures)
+
+    def _compute_if_fitting(self, region: Regions, most_rows: int, failures: list[Failure]) -> pa.Table:
+        """Leave out a region with too many stored changes, unless enough of them cancel each other."""
+        needed = self._find_needed(region)
+        rows = sum(
+            int(numbers_of(changes, SIGN).sum())
+            for store, regions in zip(self.stores, needed, strict=False)
+            for changes in store.read_changes(regions.merged(), [SIGN])
+        )
+        if rows <= self._fitting_rows:
+            for store in self.stores:
+                store.purge()
+            return self._compute(region, needed, most_rows, failures)
+        error = LimitExceededError(f"its step '{self._node.kind}' reads {rows:,} rows at once ({MEMORY_HINT})")
+        examples = [store.read_page(region, (), 1)[0] for store in self.stores[:-1]]
+        failures.append(self._isolator.describe(region, examples, error))
+        self.oversized |= region
+        return self._replace(self._output.read(region), [])
 
     def _take_dirty(self, turn: I64) -> Regions:
         is_chosen = np.zeros(len(self.dirty), np.bool_)
@@ -204,8 +249,9 @@ class Recomputer(StatefulNode):
         self.dirty = self.dirty[~is_chosen]
         return chosen
 
-    def _count_fitting_rows(self, most_rows: int) -> int:
-        return max(2 * most_rows, self._workspace.count_fitting_rows(self._row_bytes))
+    @property
+    def _fitting_rows(self) -> int:
+        return max(2 * count_portion_rows(self._row_bytes), self._scope_bytes // self._row_bytes)
 
     def _fold_total(self, group: Regions, part_rows: int, failures: list[Failure]) -> pa.Table:
         """Compute a large group anew, by adding one part of its rows after the other."""
@@ -215,7 +261,7 @@ class Recomputer(StatefulNode):
             try:
                 total = self._workspace.run(self._query, [rows, previous], self._types)
             except ExpressionError as error:
-                failures.append(self._isolator.describe(group, [rows], str(error)))
+                failures.append(self._isolator.describe(group, [rows], error))
                 self._failed |= group
                 results = []
                 break
@@ -237,38 +283,51 @@ class Recomputer(StatefulNode):
         old = [self._output.empty]
         results: list[pa.Table] = []
         statements = 0
+        result_bytes = 0
         while pending and statements < STATEMENTS_PER_REFRESH and 2 * sum(map(len, results)) <= most_rows:
+            if 2 * result_bytes > MAX_RESULT_BYTES:
+                break
             statements += 1
             regions, needed = pending.pop()
             inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
-            limit = self._limit_result(regions, inputs, most_rows)
+            limits = self._choose_limits(regions, inputs, most_rows)
+            earlier_failures = len(failures)
             try:
-                rows = self._isolator.run([*inputs, *previous], failures, limit)
+                rows = self._isolator.run([*inputs, *previous], failures, limits)
+                result_bytes += measure_rows(rows) if pending else 0
                 # Rows at the edges were only read for their neighbours, and lack their own.
                 results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
-            except (ExpressionError, TooManyRowsError) as error:
+            except (ExpressionError, LimitExceededError) as error:
                 if halves := self._isolator.halve(regions, inputs):
                     pending += [(half, self._find_needed(half)) for half in halves]
                     continue
-                if isinstance(error, TooManyRowsError):
-                    raise ViewResourceError(
-                        f"one scope of its step '{self._node.kind}' yields more than {limit:,} rows", hint=MEMORY_HINT
-                    ) from None
-                failures.append(self._isolator.describe(regions, inputs, str(error)))
+                failures.append(self._isolator.describe(regions, inputs, error))
                 if isinstance(self._node, Total):
                     self._failed |= regions
+            if any(failure.is_oversized for failure in failures[earlier_failures:]):
+                self.oversized |= regions
             old.append(self._output.read(regions))
         for postponed, _ in pending:
             self.dirty |= postponed
         return self._replace(pa.concat_tables(old), results)
 
-    def _limit_result(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> int | None:
-        """Return how many rows a join may yield. The memory only matters where exceeding it stops the worker."""
+    def _choose_limits(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> Limits:
+        return Limits(
+            value_bytes=max(self._scope_bytes, MAX_VALUE_BYTES),
+            result_bytes=max(self._scope_bytes, MAX_RESULT_BYTES),
+            result_rows=self._limit_result_rows(regions, inputs, most_rows),
+            is_per_vector=True,
+        )
+
+    def _limit_result_rows(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> int | None:
+        """Return how many rows a statement may yield, if these can be more than it reads."""
+        if self._node.kind.startswith(("whole", "constant")):
+            return max(MAX_RESULT_ROWS, self._scope_bytes // (8 * len(self._output.schema)))
         if not isinstance(self._node, Join):
             return None
         if self._isolator.halve(regions, inputs):
             return max(most_rows, sum(map(len, inputs)))
-        return self._count_fitting_rows(most_rows)
+        return self._fitting_rows
 
     def _replace(self, old: pa.Table, results: Sequence[pa.Table]) -> pa.Table:
         """Store the results of the statement instead of some old rows, and return the difference."""
@@ -294,6 +353,7 @@ class Recomputer(StatefulNode):
         return super().state() | {
             "dirty": self.dirty.as_array().T.copy(),
             "failed": self._failed.as_array().T.copy(),
+            **({"oversized": self.oversized.as_array().T.copy()} if len(self.oversized) else {}),
             "progress": np.array([self._credit, self._last_scope], np.int64),
         }
 
@@ -301,4 +361,6 @@ class Recomputer(StatefulNode):
         super().restore(arrays)
         self.dirty = Regions(*arrays["dirty"].T.copy())
         self._failed = Regions(*arrays["failed"].T.copy())
+        if "oversized" in arrays:
+            self.oversized = Regions(*arrays["oversized"].T.copy())
         self._credit, self._last_scope = arrays["progress"].tolist()

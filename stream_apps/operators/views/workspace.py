@@ -1,9 +1,11 @@
 """What the views of one process share: a database, a folder for their rows, and the limits of both."""
 
+import re
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from functools import cache, lru_cache
+from contextlib import suppress
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -12,21 +14,29 @@ import pyarrow as pa
 
 from fluvial.columnar.view_layout import carrier_type
 from fluvial.plan.views.database import open_database
+from fluvial.plan.views.memory_meter import (
+    NO_LIMITS,
+    LimitExceededError,
+    Limits,
+    enforce_limits,
+)
+from fluvial.plan.views.metering import meter_query, meter_result
 from fluvial.stream_apps.operators.views.cache import Budget, DiskCache, ViewResourceError
+from fluvial.stream_apps.operators.views.changes import measure_each_row
 
 # Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
 _SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
 # Parsing and binding take a third of the time of a small statement.
 CACHED_STATEMENTS = 512
+# Without a wider row in its input, the number of a statement's rows bounds the size of its result, unless it collects values.
+WIDE_ROW_BYTES = 512
+_COLLECTING = re.compile(r'\b(list|array_agg|string_agg|group_concat|listagg|histogram)"?\(')
+_VARIABLE_TYPE = re.compile(r"VARCHAR|JSON|BLOB|BIT|MAP|VARIANT|\[")
 MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fluvial explain` shows them"
 
 
 class ExpressionError(Exception):
     """An expression fails for some value."""
-
-
-class TooManyRowsError(Exception):
-    """A statement has a larger result than its caller allows."""
 
 
 class _Slot:
@@ -68,35 +78,42 @@ class Workspace:
         return pa.schema([(column, self._arrow_types[types[column]]) for column in columns])
 
     def run(
-        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], most_rows: int | None = None
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits = NO_LIMITS
     ) -> pa.Table:
         """Return the result of a query over ``__input0``, ``__input1`` and so on, whose columns have these SQL types.
 
         Raises:
             ExpressionError: it fails for these rows.
-            TooManyRowsError: it has more than ``most_rows``.
+            LimitExceededError: it exceeds the limits for these rows.
             ViewResourceError: it needs too much memory.
         """
         thread = self._threads
         if not hasattr(thread, "cursor"):
             thread.cursor = self._database.cursor()
             thread.slots = {}
-            thread.bind = lru_cache(CACHED_STATEMENTS)(thread.cursor.sql)
+            thread.bind = lru_cache(CACHED_STATEMENTS)(partial(_bind, thread.cursor))
         started = time.thread_time()
-        if most_rows is not None:
+        if limits.result_rows is not None:
             # Rounded up, so that there are few different statements.
-            query = f"FROM ({query}) LIMIT {1 << most_rows.bit_length()}"
+            query = f"FROM ({query}) LIMIT {1 << limits.result_rows.bit_length()}"
         slots = [self._find_slot(number, rows.schema) for number, rows in enumerate(inputs)]
         tables = []
         for number, (slot, rows) in enumerate(zip(slots, inputs, strict=True)):
             slot.rows = rows
             columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in rows.schema.names)
             tables.append(f"__input{number} AS (SELECT {columns} FROM {slot.name})")
+        statement = f"WITH {', '.join(tables)} {query}" if tables else query
         try:
-            result = thread.bind(f"WITH {', '.join(tables)} {query}" if tables else query).to_arrow_table()
+            # Apart from the execution, so that it does not matter whether the statement is in the cache.
+            with enforce_limits(limits):
+                relation = thread.bind(statement, ())
+                if _can_have_large_result(statement, inputs, limits):
+                    relation = thread.bind(statement, _list_variable_columns(relation))
+            with enforce_limits(limits, sum(map(len, inputs))):
+                result = relation.to_arrow_table()
         except duckdb.OutOfMemoryException as error:
             raise ViewResourceError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
-        except _SYSTEM_ERRORS:
+        except (LimitExceededError, *_SYSTEM_ERRORS):
             raise
         except duckdb.Error as error:
             raise ExpressionError(str(error).splitlines()[0]) from None
@@ -104,8 +121,7 @@ class Workspace:
             for slot in slots:
                 slot.rows = slot.empty
             thread.cpu_seconds = self.cpu_seconds + time.thread_time() - started
-        if most_rows is not None and len(result) > most_rows:
-            raise TooManyRowsError
+        limits.check_result_rows(len(result))
         return result
 
     @property
@@ -124,6 +140,28 @@ class Workspace:
             slot = slots[number, schema] = _Slot(f"__rows{len(slots)}", schema)
             self._threads.cursor.register(slot.name, slot)
         return slot
+
+
+def _bind(cursor: Any, statement: str, measured_columns: tuple[str, ...]) -> Any:
+    # Metering renames unnamed columns, and nests expressions more deeply. That must not make a valid view lose its rows.
+    with suppress(duckdb.BinderException, duckdb.ParserException):
+        metered = meter_query(statement)
+        return cursor.sql(meter_result(metered, measured_columns) if measured_columns else metered)
+    return cursor.sql(statement)
+
+
+def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> bool:
+    if meter_query(statement) != statement:
+        return True
+    if limits.result_rows is None and not limits.is_per_vector:
+        return False
+    has_wide_row = any(measure_each_row(rows).max(initial=0) > WIDE_ROW_BYTES for rows in inputs)
+    return has_wide_row or bool(_COLLECTING.search(statement))
+
+
+def _list_variable_columns(relation: Any) -> tuple[str, ...]:
+    columns = zip(relation.columns, relation.types, strict=True)
+    return tuple(name for name, sql_type in columns if _VARIABLE_TYPE.search(str(sql_type)))
 
 
 @cache

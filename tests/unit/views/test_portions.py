@@ -5,9 +5,8 @@ from datetime import timedelta
 import pytest
 
 from fluvial.stream_apps.operators.views import portions
-from fluvial.stream_apps.operators.views.cache import ViewResourceError
 from fluvial.stream_apps.operators.views.workspace import Workspace
-from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql, shared_workspace
+from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql
 
 pytestmark = pytest.mark.extended
 PORTION = 40
@@ -65,11 +64,3 @@ def test_wide_rows_make_smaller_portions(monkeypatch):
     monkeypatch.setattr(portions, "BYTES_PER_REFRESH", PORTION * 1_000)
     select = JOIN.replace("n,", "n, site,")
     assert measure_change(monkeypatch, select, ("readings", READINGS), ("orders", ORDERS[:1])) <= 2 * PORTION
-
-
-def test_group_that_does_not_fit_stops_the_worker(monkeypatch):
-    monkeypatch.setattr(portions, "ROWS_PER_REFRESH", PORTION)
-    monkeypatch.setattr(shared_workspace(), "memory_bytes", 10_000)
-    select = "SELECT meter, median(n) AS typical FROM readings GROUP BY ALL"
-    with pytest.raises(ViewResourceError, match="'aggregate' has 300 rows"):
-        measure_change(monkeypatch, select, ("readings", READINGS[1:]), ("readings", READINGS[:1]))

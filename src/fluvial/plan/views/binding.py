@@ -13,7 +13,7 @@ from fluvial.declare.sql.options import find_column
 from fluvial.declare.sql.tokens import tokenize
 from fluvial.declare.views import SqlTable, View
 from fluvial.parsing.duckdb_json import parse_duckdb_json
-from fluvial.plan.views.constants import check_constants
+from fluvial.plan.views.constants import check_constant_sizes, check_constants
 from fluvial.plan.views.database import open_database, quote_name, quote_text
 from fluvial.plan.views.literals import check_literals
 from fluvial.plan.views.refusals import explain_outside_state
@@ -49,6 +49,7 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
             cursor.execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS SELECT {nulls}")
         for other in upstream:
             cursor.execute(f"CREATE TEMP VIEW {quote_name(other.name)} AS {other.select}")
+        check_constant_sizes(view, cursor)
         try:
             columns = cursor.sql(f"FROM ({view.select}\n)").columns
         except duckdb.Error as error:

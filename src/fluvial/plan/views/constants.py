@@ -1,10 +1,20 @@
 """Checks constants that the binder accepts, but with which a view would lose its rows: zones, units, and sizes of windows."""
 
+from contextlib import suppress
+from typing import Any
+
 import duckdb
 
 from fluvial.declare.views import View
 from fluvial.plan.views.builder import measure_interval
 from fluvial.plan.views.from_clause import macro_arguments
+from fluvial.plan.views.memory_meter import (
+    MAX_VALUE_BYTES,
+    LimitExceededError,
+    Limits,
+    enforce_limits,
+)
+from fluvial.plan.views.metering import find_constant_calls, meter_query
 from fluvial.plan.views.references import locate
 from fluvial.plan.views.syntax import Tree, arguments_of, fetch_value, function_of, parse_query, print_expression, walk
 
@@ -24,6 +34,31 @@ def check_constants(view: View) -> None:
             _check_window_sizes(view, part)
         elif function_of(part) in _TIME_FUNCTIONS and len(arguments_of(part)) > 1:
             _check_time_function(view, part)
+
+
+def check_constant_sizes(view: View, cursor: Any) -> None:
+    """Raise a `PipelineError` for a constant that is too large to build. Call this first: binding the view would build it."""
+    metered = meter_query(view.select)
+    if metered == view.select:
+        return
+    query = parse_query(view.select)
+    table_functions = {id(part["function"]) for part in walk(query) if part.get("type") == "TABLE_FUNCTION"}
+    probes = [
+        (call, meter_query(f"SELECT hash({print_expression(call)})"))
+        for call in find_constant_calls(query)
+        if id(call) not in table_functions
+    ]
+    # Binding finds the constants that reach a call under an alias.
+    for culprit, statement in (*probes, (query, f"DESCRIBE {metered}")):
+        try:
+            # Other errors are explained when the view itself is bound.
+            with enforce_limits(Limits(is_per_vector=True)), suppress(duckdb.Error):
+                cursor.execute(statement).fetchall()
+        except LimitExceededError:
+            locate(view, culprit).refuse(
+                f"view {view.name}: a constant needs more than {MAX_VALUE_BYTES >> 20} MB",
+                "make it smaller, or keep its values in a table and join that",
+            )
 
 
 def _check_time_function(view: View, call: Tree) -> None:

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from functools import cache, lru_cache
 from typing import Any
 
-from fluvial.plan.views.database import open_database, quote_text
+from fluvial.plan.views.database import DECLARED_DEPTH, open_database, quote_text
 
 Tree = dict[str, Any]
 
@@ -23,6 +23,11 @@ def _planning_database() -> Any:
     return open_database(PLANNING_BYTES)
 
 
+@cache
+def _describing_database() -> Any:
+    return open_database(PLANNING_BYTES, max_depth=DECLARED_DEPTH)
+
+
 def fetch_value(expression: str) -> Any:
     """Return the value of a constant expression."""
     with _planning_database().cursor() as cursor:
@@ -32,7 +37,7 @@ def fetch_value(expression: str) -> Any:
 @lru_cache(4096)
 def describe(query: str) -> tuple[tuple[str, str], ...]:
     """Return the name and type of each column of a query, without running it. Raises DuckDB's error if it is invalid."""
-    with _planning_database().cursor() as cursor:
+    with _describing_database().cursor() as cursor:
         relation = cursor.sql(query)
         types = [str(kind).replace('"NULL"', "INTEGER") for kind in relation.types]
         return tuple(zip(relation.columns, types, strict=True))
@@ -120,12 +125,14 @@ def conjuncts_of(condition: Tree | None) -> list[Tree]:
 
 def walk(tree: Any) -> Iterator[Tree]:
     """Yield every object in a tree, parents first, including those in subqueries."""
-    if isinstance(tree, dict):
-        yield tree
-        tree = list(tree.values())
-    if isinstance(tree, list):
-        for child in tree:
-            yield from walk(child)
+    pending = [tree]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, dict):
+            yield part
+            pending += reversed(part.values())
+        elif isinstance(part, list):
+            pending += reversed(part)
 
 
 def rewrite(tree: Any, replace: Callable[[Tree], Tree | None]) -> Any:

@@ -57,6 +57,8 @@ class LedgerLine:
     # Of pipelines with a time per key: the offsets between which they forget idle keys; each is 0 until it is reached.
     forgets_from: int = 0
     forgets_until: int = 0
+    # Of a view: the rows and groups that it leaves out because they exceed a limit.
+    oversized: int = 0
 
     @property
     def adds_up(self) -> bool:

@@ -34,6 +34,7 @@ class ViewComparison:
 
     def compute_expected(self) -> None:
         """Run the view over the records that the reference has now."""
+        self.reference.check_limits(self._view.name)
         self._run(f"CREATE TEMP TABLE __expected AS {self._select(self._view.name)}")
 
     def add_actual(self, rows: pa.Table) -> None:
@@ -60,6 +61,7 @@ class ViewComparison:
 
     def find_changed_groups(self) -> set[str]:
         """Run the view again, and return the groups whose rows are no longer the expected ones."""
+        self.reference.check_limits(self._view.name)
         self._run(f"CREATE OR REPLACE TEMP TABLE __again AS {self._select(self._view.name)}")
         if self._selection.sample is not None:
             self._run("DELETE FROM __again WHERE key NOT IN (FROM __sample)")

@@ -162,6 +162,9 @@ class ViewAuditor:
 
     def _find_other_doubts(self) -> Iterator[str]:
         view = self._view
+        ledgers = [manifest.ledger.get(view.name, {}) for manifest in self._checkpoints.poll().values()]
+        if oversized := sum(ledger.get("oversized", 0) for ledger in ledgers):
+            yield f"workers leave out rows or groups that exceed a limit ({oversized:,}); see `fluvial dead-letters list`"
         if estimate := _ESTIMATE.search(" ".join(one.select for one in (*view.upstream, view.declared))):
             yield f"{estimate[1]} is an estimate, which may differ between two runs"
         for name, topic in view.table_topics.items():
