@@ -22,7 +22,7 @@ from fluvial.sql.errors import ForbiddenTableError, LimitError, StatementError, 
 from fluvial.sql.gaps import FilledResultTable
 from fluvial.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.sql.sources import Permissions, Scan, Source, WholeTable
-from fluvial.sql.statements import References, check_text, find_position, find_references
+from fluvial.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
 from fluvial.sql.store import CassandraStore, Store
 from fluvial.sql.tables import SqlTable, find_tables
 from fluvial.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
@@ -169,7 +169,7 @@ class Database:
             try:
                 sources, demands, zone = self._plan(sandbox, statement, options, deadline)
             except RecursionError:
-                raise StatementError("the statement is nested too deeply", hint="simplify it") from None
+                raise nested_too_deeply() from None
             max_read = options.max_read or self.settings.max_read
             options = replace(options, max_read=min(max_read, options.max_read_ceiling or max_read))
             reader = _Reader(sources, demands, options, deadline)

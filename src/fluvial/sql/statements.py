@@ -147,6 +147,8 @@ def located_error(statement: str, error: Node) -> StatementError:
     """Return an error of DuckDB's parser or binder, with its place in the statement."""
     message = error["error_message"][:1_000]
     position = find_position(statement, error.get("position"))
+    if "max_expression_depth" in message:  # DuckDB advises a setting that statements cannot change
+        return nested_too_deeply(position)
     if position is not None:
         before = statement[:position].split("\n")
         message = f"line {len(before)}, column {len(before[-1]) + 1}: {message}"
@@ -155,6 +157,15 @@ def located_error(statement: str, error: Node) -> StatementError:
     if column and f'"{column}"' in statement:
         hint = f"if you mean a text, write '{column}': double quotes name a column; DESCRIBE lists the columns"
     return NotUnderstoodError(message, hint=hint, position=position)
+
+
+def nested_too_deeply(position: int | None = None) -> StatementError:
+    """Return the error of a statement with more levels than DuckDB or its checks can follow."""
+    return StatementError(
+        "the statement is nested too deeply: each operator, call, join and subquery adds a level",
+        hint="compute parts as columns of a WITH query, or group long chains as in (a + b) + (c + d)",
+        position=position,
+    )
 
 
 def refused_function(name: str) -> StatementError:

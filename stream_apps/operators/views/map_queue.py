@@ -73,6 +73,9 @@ class MapQueue:
 
     def _map_or_split(self, changes: pa.Table, failures: list[Failure]) -> list[pa.Table]:
         """Return the output, or none if the changes are left out, or now wait in parts at the front of the queue."""
+        changes = self._drop_removals_of_oversized(changes)
+        if not len(changes):
+            return []
         limits = DEFAULT_LIMITS
         if self._node.multiplies:
             limits = Limits(result_rows=_count_portion_rows(changes) if len(changes) > 1 else MAX_RESULT_ROWS)
@@ -88,10 +91,15 @@ class MapQueue:
             self.oversized_ids.add(row_id)
             failures += self._mapper.describe_oversized(changes, reason)
             return []
-        if row_id in self.oversized_ids:
-            self.oversized_ids.remove(row_id)
-            return []
         return [self._mapper.apply(changes, failures, NO_LIMITS)]
+
+    def _drop_removals_of_oversized(self, changes: pa.Table) -> pa.Table:
+        if not self.oversized_ids:
+            return changes
+        row_ids = numbers_of(changes, ID)
+        is_dropped = np.isin(row_ids, list(self.oversized_ids)) & (numbers_of(changes, SIGN) != ADDED)
+        self.oversized_ids -= set(row_ids[is_dropped].tolist())
+        return take_rows(changes, ~is_dropped)
 
     def _store(self, changes: pa.Table) -> Segment:
         return Segment(self._workspace, serialize_rows(changes.select(self._columns)), is_brief=True)

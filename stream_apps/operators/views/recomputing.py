@@ -298,7 +298,9 @@ class Recomputer(StatefulNode):
                 # Rows at the edges were only read for their neighbours, and lack their own.
                 results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
             except (ExpressionError, LimitExceededError) as error:
-                if halves := self._isolator.halve(regions, inputs):
+                halves_are_smaller = len(regions) > 1 or bool(self._divisible) or isinstance(self._node, Join)
+                can_halving_help = halves_are_smaller or isinstance(error, ExpressionError)
+                if can_halving_help and (halves := self._isolator.halve(regions, inputs)):
                     pending += [(half, self._find_needed(half)) for half in halves]
                     continue
                 failures.append(self._isolator.describe(regions, inputs, error))
@@ -316,6 +318,7 @@ class Recomputer(StatefulNode):
             value_bytes=max(self._scope_bytes, MAX_VALUE_BYTES),
             result_bytes=max(self._scope_bytes, MAX_RESULT_BYTES),
             result_rows=self._limit_result_rows(regions, inputs, most_rows),
+            database_bytes=3 * self._scope_bytes,
             is_per_vector=True,
         )
 

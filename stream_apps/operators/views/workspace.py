@@ -1,11 +1,10 @@
 """What the views of one process share: a database, a folder for their rows, and the limits of both."""
 
-import re
 import threading
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from functools import cache, lru_cache, partial
+from contextlib import closing, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -18,40 +17,17 @@ from fluvial.plan.views.memory_meter import (
     NO_LIMITS,
     LimitExceededError,
     Limits,
-    enforce_limits,
 )
-from fluvial.plan.views.metering import meter_query, meter_result
 from fluvial.stream_apps.operators.views.cache import Budget, DiskCache, ViewResourceError
-from fluvial.stream_apps.operators.views.changes import measure_each_row
+from fluvial.stream_apps.operators.views.sessions import Session
 
 # Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
 _SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
-# Parsing and binding take a third of the time of a small statement.
-CACHED_STATEMENTS = 512
-# Without a wider row in its input, the number of a statement's rows bounds the size of its result, unless it collects values.
-WIDE_ROW_BYTES = 512
-_COLLECTING = re.compile(r'\b(list|array_agg|string_agg|group_concat|listagg|histogram)"?\(')
-_VARIABLE_TYPE = re.compile(r"VARCHAR|JSON|BLOB|BIT|MAP|VARIANT|\[")
 MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fluvial explain` shows them"
 
 
 class ExpressionError(Exception):
     """An expression fails for some value."""
-
-
-class _Slot:
-    """A table that is registered once and gets other rows for each statement. Registering costs as much as a small query."""
-
-    def __init__(self, name: str, schema: pa.Schema) -> None:
-        self.name = name
-        self.empty = schema.empty_table()
-        self.rows = self.empty
-
-    def __arrow_c_schema__(self) -> Any:
-        return self.rows.schema.__arrow_c_schema__()
-
-    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
-        return self.rows.__arrow_c_stream__()
 
 
 class Workspace:
@@ -66,8 +42,10 @@ class Workspace:
         self.cache = DiskCache(parent, disk_bytes)
         self.memory_bytes = memory_bytes
         self.segment_memory = Budget(memory_bytes // 16)
-        # It must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
-        self._database = open_database(3 * memory_bytes // 8)
+        # DuckDB must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
+        self._open_database = cache(open_database)
+        self._opening_lock = threading.Lock()
+        self._retry_lock = threading.Lock()
         self._threads = threading.local()
         self._arrow_types: dict[str, pa.DataType] = {}
 
@@ -87,30 +65,9 @@ class Workspace:
             LimitExceededError: it exceeds the limits for these rows.
             ViewResourceError: it needs too much memory.
         """
-        thread = self._threads
-        if not hasattr(thread, "cursor"):
-            thread.cursor = self._database.cursor()
-            thread.slots = {}
-            thread.bind = lru_cache(CACHED_STATEMENTS)(partial(_bind, thread.cursor))
         started = time.thread_time()
-        if limits.result_rows is not None:
-            # Rounded up, so that there are few different statements.
-            query = f"FROM ({query}) LIMIT {1 << limits.result_rows.bit_length()}"
-        slots = [self._find_slot(number, rows.schema) for number, rows in enumerate(inputs)]
-        tables = []
-        for number, (slot, rows) in enumerate(zip(slots, inputs, strict=True)):
-            slot.rows = rows
-            columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in rows.schema.names)
-            tables.append(f"__input{number} AS (SELECT {columns} FROM {slot.name})")
-        statement = f"WITH {', '.join(tables)} {query}" if tables else query
         try:
-            # Apart from the execution, so that it does not matter whether the statement is in the cache.
-            with enforce_limits(limits):
-                relation = thread.bind(statement, ())
-                if _can_have_large_result(statement, inputs, limits):
-                    relation = thread.bind(statement, _list_variable_columns(relation))
-            with enforce_limits(limits, sum(map(len, inputs))):
-                result = relation.to_arrow_table()
+            return self._run_within_memory(query, inputs, types, limits)
         except duckdb.OutOfMemoryException as error:
             raise ViewResourceError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
         except (LimitExceededError, *_SYSTEM_ERRORS):
@@ -118,11 +75,7 @@ class Workspace:
         except duckdb.Error as error:
             raise ExpressionError(str(error).splitlines()[0]) from None
         finally:
-            for slot in slots:
-                slot.rows = slot.empty
-            thread.cpu_seconds = self.cpu_seconds + time.thread_time() - started
-        limits.check_result_rows(len(result))
-        return result
+            self._threads.cpu_seconds = self.cpu_seconds + time.thread_time() - started
 
     @property
     def cpu_seconds(self) -> float:
@@ -133,35 +86,31 @@ class Workspace:
         """Return the most rows that a refresh can have if it cannot divide them. They are copied while they are sorted."""
         return self.memory_bytes // 8 // max(row_bytes, 1)
 
-    def _find_slot(self, number: int, schema: pa.Schema) -> _Slot:
-        slots: dict[tuple[int, pa.Schema], _Slot] = self._threads.slots
-        slot = slots.get((number, schema))
-        if slot is None:
-            slot = slots[number, schema] = _Slot(f"__rows{len(slots)}", schema)
-            self._threads.cursor.register(slot.name, slot)
-        return slot
+    def _run_within_memory(
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits
+    ) -> pa.Table:
+        own_bytes = 3 * self.memory_bytes // 8
+        if limits.database_bytes is None:
+            return self._find_session(own_bytes).run(query, inputs, types, limits)
+        with suppress(duckdb.OutOfMemoryException):
+            return self._find_session(min(own_bytes, limits.database_bytes)).run(query, inputs, types, limits)
+        # Neither other statements nor this worker's settings may decide that a row is left out, so it gets a database of its own.
+        with self._retry_lock, closing(open_database(limits.database_bytes)) as database:
+            try:
+                return Session(database).run(query, inputs, types, limits)
+            except duckdb.OutOfMemoryException as error:
+                if "bad allocation" in str(error):  # the machine lacks the memory
+                    raise
+                raise LimitExceededError(f"its statement needs more than {limits.database_bytes >> 20:,} MB") from None
 
-
-def _bind(cursor: Any, statement: str, measured_columns: tuple[str, ...]) -> Any:
-    # Metering renames unnamed columns, and nests expressions more deeply. That must not make a valid view lose its rows.
-    with suppress(duckdb.BinderException, duckdb.ParserException):
-        metered = meter_query(statement)
-        return cursor.sql(meter_result(metered, measured_columns) if measured_columns else metered)
-    return cursor.sql(statement)
-
-
-def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> bool:
-    if meter_query(statement) != statement:
-        return True
-    if limits.result_rows is None and not limits.is_per_vector:
-        return False
-    has_wide_row = any(measure_each_row(rows).max(initial=0) > WIDE_ROW_BYTES for rows in inputs)
-    return has_wide_row or bool(_COLLECTING.search(statement))
-
-
-def _list_variable_columns(relation: Any) -> tuple[str, ...]:
-    columns = zip(relation.columns, relation.types, strict=True)
-    return tuple(name for name, sql_type in columns if _VARIABLE_TYPE.search(str(sql_type)))
+    def _find_session(self, database_bytes: int) -> Session:
+        if not hasattr(self._threads, "sessions"):
+            self._threads.sessions = {}
+        sessions: dict[int, Session] = self._threads.sessions
+        if database_bytes not in sessions:
+            with self._opening_lock:
+                sessions[database_bytes] = Session(self._open_database(database_bytes).cursor())
+        return sessions[database_bytes]
 
 
 @cache

@@ -68,12 +68,19 @@ def test_rows_count_together(expression):
         compute(query, [1_000] * 200)
 
 
+def test_expression_near_the_limit_of_nesting_is_metered():
+    query = f"SELECT len(range(n + 1)){' + n' * 78} AS value FROM events"
+    assert compute(meter_query(query), [1]) == compute(query, [1])
+    with pytest.raises(LimitExceededError):
+        compute(meter_query(query), [200_000])
+
+
 def test_reading_a_list_in_a_lambda_is_no_copy():
     query = "SELECT [l[i] / list_sum(l) FOR i IN l] FROM (SELECT range(n) AS l FROM events)"
     compute(meter_query(query), [2_000])
 
 
 def test_ordinary_statement_stays_as_it_is():
-    query = """SELECT replace(s, ',', '.'), lpad(s, 8, '0'), printf('%05.2f', n), format('{}-{}', s, n),
+    query = """SELECT replace(s, '&', ' and '), lpad(s, 8, '0'), printf('%05.2f', n), format('{}-{}', s, n),
         [lower(tag) FOR tag IN tags], array_to_string(tags, ', '), s -> 'a' FROM events"""
     assert meter_query(query) == query

@@ -118,6 +118,26 @@ def test_rows_that_are_only_too_large_together_all_count(monkeypatch):
 
 
 @pytest.mark.extended
+@pytest.mark.parametrize(
+    "select",
+    [
+        "SELECT site, unnest(string_split(site, ' ')) AS word FROM readings",
+        "SELECT word FROM readings, unnest(string_split(site, ' ')) AS words(word)",
+    ],
+    ids=["copied by the worker", "copied by DuckDB"],
+)
+def test_too_many_copies_of_a_long_text(select):
+    partitions = Partitions(plan(select))
+    short = READINGS[0] | {"site": "a b"}
+    send(partitions, "readings", [short, TYPO | {"site": "word " * 100_000}])
+    assert count_oversized(partitions) == 1
+    partitions.erase("meter", "typo")
+    partitions.settle()
+    assert_equals_sql(partitions, [short])
+    assert count_oversized(partitions) == 0
+
+
+@pytest.mark.extended
 def test_wide_row_with_many_matches_is_joined_in_parts(monkeypatch):
     monkeypatch.setattr(joining, "MAX_JOINED_BYTES", 3_000)
     readings = [READINGS[0] | {"site": "x" * 1_000}, READINGS[3]]

@@ -1,14 +1,18 @@
 """Asks DuckDB about types, texts and the syntax of queries."""
 
 import json
+import re
 from functools import cache
 from typing import Any
 
 import duckdb
 
 from fluvial.declare.sql.habits import QUERY_HABITS, TYPE_HABITS, find_habit
+from fluvial.declare.sql.nesting import is_depth_error, refuse_nesting
 from fluvial.declare.sql.tokens import Token, tokenize
 from fluvial.declare.views import Location
+
+_DEEP_LIST = re.compile(r"(\[[\s\d]*\]\s*){100}")
 
 
 @cache
@@ -30,6 +34,8 @@ def read_text(token: Token) -> str:
 
 def read_type(text: str, location: Location) -> str:
     """Return a type as DuckDB prints it: ``int8`` is ``BIGINT``."""
+    if _DEEP_LIST.search(text):
+        location.refuse("the type is nested too deeply", "use fewer levels of lists, or JSON")
     with _database().cursor() as cursor:
         try:
             return str(cursor.sql(f"SELECT CAST(NULL AS {text})").types[0])
@@ -48,7 +54,13 @@ def check_syntax(select: str, location: Location, subject: str) -> None:
     """Raise a `PipelineError` unless a text is one query. Its message begins with ``subject``."""
     literal = select.replace("'", "''")
     with _database().cursor() as cursor:
-        parsed = json.loads(cursor.execute(f"SELECT json_serialize_sql('{literal}')").fetchall()[0][0])
+        serialized = cursor.execute(f"SELECT json_serialize_sql('{literal}')").fetchall()[0][0]
+    try:
+        parsed = json.loads(serialized)
+    except RecursionError:
+        refuse_nesting(select, location, subject)
+    if is_depth_error(parsed.get("error_message", "")):
+        refuse_nesting(select, location, subject)
     if not parsed["error"] and len(parsed["statements"]) == 1:
         return
     if habit := find_habit(tokenize(select, location), QUERY_HABITS):

@@ -9,6 +9,13 @@ import duckdb
 
 from fluvial.declare.views import Location
 
+MAX_TEXT_CHARACTERS = 10_000_000
+MAX_STATEMENT_TOKENS = 100_000
+MAX_OPEN_BRACKETS = 250
+NESTING_HINT = (
+    "use fewer levels: compute parts as columns of a WITH query, or group long chains as in (a + b) + (c + d)"
+)
+_LENGTH_HINT = "keep long lists and texts in a table, and join that"
 _CLOSING = {"(": ")", "[": "]", "{": "}"}
 # DuckDB's parser takes these for spaces, but its tokenizer takes them for letters.
 _UNICODE_SPACE = re.compile("[\u00a0\u2000-\u200f\u202f\u205f\u2060\u3000\ufeff]")
@@ -40,8 +47,12 @@ def tokenize(text: str, location: Location) -> list[Token]:
     """Return the tokens without comments, and then a semicolon. The text begins at ``location``.
 
     Raises:
-        PipelineError: a quote or comment is not closed, or has the wrong characters.
+        PipelineError: a quote or comment is not closed, or has the wrong characters; or the text exceeds a limit.
     """
+    if len(text) > MAX_TEXT_CHARACTERS:
+        location.after(text[:MAX_TEXT_CHARACTERS]).refuse(
+            f"the SQL is too large: it has more than {MAX_TEXT_CHARACTERS:,} characters", _LENGTH_HINT
+        )
     if "\0" in text:
         location.after(text.partition("\0")[0]).refuse("a null character", "save the file as UTF-8")
     # The added semicolon is a token of its own, unless a quote or comment is still open.
@@ -51,16 +62,30 @@ def tokenize(text: str, location: Location) -> list[Token]:
     start = len(encoded[: marks[0][0]].decode())
     location = location.after(text[:start])
     tokens = []
+    statement_tokens = 0
+    open_brackets = 0
     for (offset, kind), end in zip(marks, [*(offset for offset, _ in marks[1:]), len(encoded)], strict=True):
         piece = encoded[offset:end].decode()
         token = Token(kind.name, text[start : start + len(piece.rstrip())], start, location)
         _check_quotes(token)
+        statement_tokens = 0 if token.text == ";" else statement_tokens + 1
+        open_brackets += (token.text in _CLOSING) - (token.text in _CLOSING.values())
+        _check_size(token, statement_tokens, open_brackets)
         tokens.append(token)
         start += len(piece)
         location = location.after(piece)
     if tokens[-1].text != ";":
         _refuse_unclosed(tokens)
     return [token for token in tokens if token.kind != "comment"]
+
+
+def _check_size(token: Token, statement_tokens: int, open_brackets: int) -> None:
+    if statement_tokens > MAX_STATEMENT_TOKENS:
+        problem = f"the statement is too large: it has more than {MAX_STATEMENT_TOKENS:,} words and symbols"
+        token.location.refuse(problem, _LENGTH_HINT)
+    if open_brackets > MAX_OPEN_BRACKETS:
+        problem = f"the statement is nested too deeply: more than {MAX_OPEN_BRACKETS} brackets are open"
+        token.location.refuse(problem, NESTING_HINT)
 
 
 def _check_quotes(token: Token) -> None:

@@ -16,12 +16,21 @@ def plan_views(graph: GraphDraft) -> None:
     views = [view for declaration in graph.declarations for view in declaration.views]
     if not views:
         return
-    from fluvial.plan.views.planner import plan_view  # loads DuckDB, which pipelines do without
+    # These load DuckDB, which pipelines do without.
+    from fluvial.plan.views.complexity import ComplexityChecker, refusing_oversized
+    from fluvial.plan.views.planner import plan_view
     from fluvial.plan.views.resolving import ViewResolver
 
-    for resolved in map(ViewResolver(graph, views).resolve, views):
-        view = resolved.view
-        planned = plan_view(view, resolved.tables, resolved.upstream, graph.kafka.topic(f"fluvial.{view.name}"))
+    checker = ComplexityChecker(graph.tables.values(), views)
+    for view in views:
+        with refusing_oversized(view):
+            checker.check(view)
+    resolver = ViewResolver(graph, views)
+    for view in views:
+        result_topic = graph.kafka.topic(f"fluvial.{view.name}")
+        with refusing_oversized(view):
+            resolved = resolver.resolve(view)
+            planned = plan_view(resolved.view, resolved.tables, resolved.upstream, result_topic)
         graph.notices += [
             f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
             f"in one partition (see `fluvial explain {view.name}`)"

@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 import duckdb
 
 from fluvial.declare.sql.habits import NAME_HABITS, QUERY_HABITS, match_habit
+from fluvial.declare.sql.nesting import is_depth_error, refuse_nesting
 from fluvial.declare.sql.options import find_column
 from fluvial.declare.sql.tokens import tokenize
 from fluvial.declare.views import SqlTable, View
@@ -53,6 +54,8 @@ def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], 
         try:
             columns = cursor.sql(f"FROM ({view.select}\n)").columns
         except duckdb.Error as error:
+            if is_depth_error(str(error)):
+                refuse_nesting(view.select, view.location, f"view {view.name}")
             # Only this function tells the position of the error.
             _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
         check_constants(view)

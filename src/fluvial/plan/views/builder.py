@@ -62,11 +62,13 @@ class Builder:
     Attributes:
         types: the SQL type of each.
         labels: what people would call each: a name, or an expression of other columns.
+        planned_queries: how often a query or subquery was planned.
     """
 
     def __init__(self) -> None:
         self.types = {ID: "BIGINT", SCOPE: "BIGINT", POSITION: "BIGINT", SIGN: "TINYINT"}
         self.labels: dict[str, str] = {}
+        self.planned_queries = 0
 
     def new_column(self, sql_type: str, label: str) -> str:
         """Return the name of a new column."""

@@ -6,8 +6,6 @@ import duckdb
 
 from fluvial.plan.views.memory_meter import install_meter
 
-# The nesting of a view, in the units of DuckDB's parser. Workers allow more, because they wrap its expressions.
-DECLARED_DEPTH = 1000
 # These definitions are the meaning of hopping and session windows.
 WINDOW_MACROS = """
 CREATE MACRO hop(events, time_column, size, step) AS TABLE
@@ -33,14 +31,13 @@ MACRO_PARAMETERS = {
 }
 
 
-def open_database(memory_bytes: int, spill_folder: str = "", max_depth: int = 2 * DECLARED_DEPTH) -> Any:
+def open_database(memory_bytes: int, spill_folder: str = "") -> Any:
     """Return a database in memory. It has one thread, so equal input gives equal sums of doubles and breaks ties equally."""
     database = duckdb.connect(
         config={
             "threads": 1,
             "memory_limit": f"{memory_bytes}B",
             "temp_directory": spill_folder,
-            "max_expression_depth": max_depth,
             "python_enable_replacements": False,
             "autoload_known_extensions": False,
             "autoinstall_known_extensions": False,

@@ -19,6 +19,7 @@ import pyarrow as pa
 MAX_VALUE_BYTES = 64 << 20
 MAX_RESULT_BYTES = 128 << 20
 MAX_RESULT_ROWS = 1 << 22
+MAX_DATABASE_BYTES = 384 << 20
 # DuckDB computes an expression for so many rows at a time.
 VECTOR_ROWS = 2048
 
@@ -57,6 +58,7 @@ class Limits:
         value_bytes: the size of the values that its expressions build.
         result_bytes: the size of its result.
         result_rows: the rows of its result, if it multiplies rows.
+        database_bytes: the memory that DuckDB itself counts, such as hash tables. None: what the process has.
         is_per_vector: whether ``value_bytes`` applies to each vector, for input that cannot be divided. Otherwise it applies to
             the sum, so a row that passes with others also passes alone.
     """
@@ -64,6 +66,7 @@ class Limits:
     value_bytes: int = MAX_VALUE_BYTES
     result_bytes: int = MAX_RESULT_BYTES
     result_rows: int | None = None
+    database_bytes: int | None = MAX_DATABASE_BYTES
     is_per_vector: bool = False
 
     def check_result_bytes(self, size: float) -> None:
@@ -78,7 +81,7 @@ class Limits:
 
 
 DEFAULT_LIMITS = Limits()
-NO_LIMITS = Limits(value_bytes=1 << 62, result_bytes=1 << 62)
+NO_LIMITS = Limits(value_bytes=1 << 62, result_bytes=1 << 62, database_bytes=None)
 
 
 @dataclass(slots=True)

@@ -12,8 +12,10 @@ from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import Any
 
+import duckdb
+
 from fluvial.plan.views.from_clause import macro_arguments
-from fluvial.plan.views.memory_meter import Allocation
+from fluvial.plan.views.memory_meter import VECTOR_ROWS, Allocation
 from fluvial.plan.views.syntax import (
     Tree,
     arguments_of,
@@ -24,6 +26,7 @@ from fluvial.plan.views.syntax import (
     is_unnesting,
     parse_expression,
     parse_query,
+    print_expression,
     print_query,
     reference,
     rewrite,
@@ -44,10 +47,15 @@ _LIST_LOOP = re.compile(r"(list_|array_)?(transform|apply|filter|reduce)")
 # These look at a value, or take a part of it, without copying all of it.
 _READER = re.compile(
     r"(list_|array_|map_|struct_|json_|regexp_)?"
-    r"(contains|has|has_any|has_all|position|indexof|extract\w*|element\w*|slice|matches|len|length|strlen|cardinality"
-    r"|substr|substring|left|right|instr|strpos|starts_with|ends_with|split_part|!?~~"
+    r"(contains|has|has_any|has_all|position|indexof|extract\w*|element\w*|matches|len|length|strlen|cardinality"
+    r"|instr|strpos|starts_with|ends_with|!?~~"
     r"|aggr|aggregate|sum|avg|min|max|count|first|last|median|stddev_\w+|var_\w+|\w+_product|compare_\w+)"
 )
+# These copy a part of a value, which is usually small. It is measured after each vector, so only the first needs an estimate.
+_SLICER = re.compile(r"(list|array)_slice|substr|substring|left|right|split_part")
+_SLICE_COPIES = VECTOR_ROWS // 8
+# DuckDB prints trees of up to 256 levels.
+_PRINTED_LEVELS = 128
 _SCHEMAS = ("main", "system", "pg_catalog")
 
 
@@ -57,7 +65,10 @@ def meter_query(query: str) -> str:
     if not _KEYWORDS.search(query):
         return query
     tree = _Rewriter(SCALAR_FORMULAS).visit(parse_query(query))
-    return print_query(tree) if _is_metered(tree) else query
+    try:
+        return _print_deep(tree) if _is_metered(tree) else query
+    except duckdb.SerializationException:  # its subqueries alone are at DuckDB's limit of nesting
+        return query
 
 
 def meter_result(query: str, columns: Sequence[str]) -> str:
@@ -130,11 +141,15 @@ class _Rewriter:
         body = inner.visit(function["expr"])
         has_long_text = any(len(text_of(part) or "") > SMALL_BYTES for part in walk(body))
         if is_reduction or has_long_text or not _is_constant(function) or _is_metered([items, body]):
-            copies = [column for column, reader in _find_free_columns(function) if not _READER.fullmatch(reader)]
-            item_sizes = [str(ITEM_BYTES), *(f"__bytes(__a{number + 1})" for number in range(len(copies)))]
-            size = f"len(__a0) * ({' + '.join(item_sizes)})"
+            columns = []
+            size = f"len(__a0) * {ITEM_BYTES}"
+            for column, reader in _find_free_columns(function):
+                if not _READER.fullmatch(reader):
+                    columns.append(column)
+                    copies = f"least(len(__a0), {_SLICE_COPIES})" if _SLICER.fullmatch(reader) else "len(__a0)"
+                    size += f" + {copies} * __bytes(__a{len(columns)})"
             # Even a short list is reported: that tells the meter that the previous vector is freed.
-            items = self._reserve(size, reference("__a0"), [items, *copies], free_bytes=0)
+            items = self._reserve(size, reference("__a0"), [items, *columns], free_bytes=0)
             if not function_of(call).endswith("filter"):
                 body = inner._reserve("__bytes(__a0)", reference("__a0"), [body])
         return _with_arguments(call, [items, function | {"expr": body}, *self.visit(others)])
@@ -160,6 +175,24 @@ class _Rewriter:
         names = ", ".join(parameters)
         call = parse_expression(f"invoke(lambda {names}: NULL, {names})")
         return _with_arguments(call, [arguments_of(call)[0] | {"expr": guarded}, *parameters.values()])
+
+
+def _print_deep(tree: Tree) -> str:
+    """Return the text of a query or expression of any depth. Deep calls are printed separately."""
+    calls: list[Tree] = []
+
+    def shorten(part: Any, level: int) -> Any:
+        if isinstance(part, list):
+            return [shorten(child, level + 1) for child in part]
+        if not isinstance(part, dict) or part.get("type") == "TABLE_FUNCTION":
+            return part
+        if level > _PRINTED_LEVELS and (function_of(part) not in ("", "row") or part.get("class") == "CASE"):
+            calls.append(part)
+            return reference(f"__deep_call{len(calls) - 1}") | {"alias": part["alias"]}
+        return {key: shorten(child, level + 1) for key, child in part.items()}
+
+    text = print_expression(shorten(tree, 0)) if "class" in tree else print_query(shorten(tree, 0))
+    return re.sub(r"__deep_call(\d+)", lambda match: _print_deep(calls[int(match[1])]), text) if calls else text
 
 
 def _fill(template: Tree, values: Mapping[str, Tree]) -> Tree:
@@ -214,7 +247,7 @@ def _can_repeat(expression: Tree) -> bool:
 def _find_free_columns(tree: Any, bound: frozenset[str] = frozenset(), reader: str = "") -> Iterator[tuple[Tree, str]]:
     """Yield the columns that are no parameters of lambdas in a tree, each with the function or operator that reads it."""
     if isinstance(tree, list):
-        for child in tree:
+        for child in reversed(tree):  # the arguments of ``invoke`` before its long lambda
             yield from _find_free_columns(child, bound, reader)
     if not isinstance(tree, dict) or ("class" in tree and _reads_rows(tree)):
         return

@@ -18,8 +18,10 @@ from fluvial.plan.views.planned import PlannedView
 from fluvial.plan.views.pruning import prune_columns
 from fluvial.plan.views.queries import QueryPlanner, Readable
 from fluvial.plan.views.summaries import summarize
-from fluvial.plan.views.syntax import has_collation, parse_expression, parse_query, print_query
+from fluvial.plan.views.syntax import PlanTooLargeError, has_collation, parse_expression, parse_query, print_query
 from fluvial.plan.views.windows import plan_windows
+
+MAX_STEPS = 10_000
 
 
 def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], result_topic: str) -> PlannedView:
@@ -48,6 +50,8 @@ def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], r
     by_name = {table.name: table for table in tables}
     time = next((name for name in times if name not in key), None)
     last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
+    if _count_steps(last) > MAX_STEPS:
+        raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
     pruned = prune_columns(last, {*result.columns, *alert_columns})
     root = fold_totals(pruned, by_name, builder.types)
     for rule in (aggregate_panes, split_distinct_counts, summarize):
@@ -109,7 +113,24 @@ def _find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
 
 def _list_nodes(root: Node) -> tuple[Node, ...]:
     """Return each node once, after its inputs. Several nodes can share an input."""
-    return (*dict.fromkeys(node for one in root.inputs for node in _list_nodes(one)), root)
+    nodes: dict[Node, None] = {}
+
+    def visit(node: Node) -> None:
+        for source in node.inputs:
+            if source not in nodes:
+                visit(source)
+        nodes[node] = None
+
+    visit(root)
+    return tuple(nodes)
+
+
+def _count_steps(root: Node) -> int:
+    """Return how many nodes there are after pruning, which copies a shared input for each reader."""
+    steps: dict[Node, int] = {}
+    for node in _list_nodes(root):
+        steps[node] = 1 + sum(steps[source] for source in node.inputs)
+    return steps[root]
 
 
 def _rewrite_nodes(root: Node, rule: Callable[[Node], Node]) -> Node:

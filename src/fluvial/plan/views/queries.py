@@ -18,6 +18,7 @@ from fluvial.plan.views.row_by_row import as_single_row, is_row_by_row, plan_row
 from fluvial.plan.views.selects import SelectPlanner
 from fluvial.plan.views.subqueries import SubqueryPlanner
 from fluvial.plan.views.syntax import (
+    PlanTooLargeError,
     Tree,
     describe,
     has_collation,
@@ -27,6 +28,8 @@ from fluvial.plan.views.syntax import (
     reference,
 )
 
+# A query that cannot be divided plans its inputs again, so layers of them double the work.
+MAX_PLANNED_QUERIES = 4_096
 # The name and type of each column.
 Described = Sequence[tuple[str, str]]
 
@@ -75,10 +78,13 @@ class QueryPlanner:
         Raises:
             NotDivisibleError: it reads columns of a surrounding query.
         """
+        self.builder.planned_queries += 1
+        if self.builder.planned_queries > MAX_PLANNED_QUERIES:
+            raise PlanTooLargeError(f"it expands to more than {MAX_PLANNED_QUERIES:,} queries")
         try:
             described = self.describe(query)
-        except duckdb.Error:
-            raise NotDivisibleError(Obstacle.OUTER_COLUMNS) from None
+        except duckdb.Error as error:
+            raise NotDivisibleError(Obstacle.OUTER_COLUMNS) from error
         if not self._inputs_of(query):
             return self._plan_whole(query, described, None)
         try:

@@ -45,13 +45,14 @@ def _search(tree: Any, local_names: frozenset[str]) -> Iterator[tuple[tuple[str,
     for entry in tree.get("cte_map", {}).get("map", ()):
         yield from _search(entry["value"], local_names)
         local_names |= {entry["key"].lower()}
-    path = _path_of(tree)
+    path = path_of(tree)
     if path and ".".join(path).lower().removeprefix("recurring.") not in local_names:
         yield path, tree
     yield from _search([child for key, child in tree.items() if key != "cte_map"], local_names)
 
 
-def _path_of(tree: Tree) -> tuple[str, ...]:
+def path_of(tree: Tree) -> tuple[str, ...]:
+    """Return the parts of the name that a part of ``FROM`` reads; none for any other tree."""
     if tree.get("type") == "BASE_TABLE":
         return tuple(tree["qualified_name"]["path"])
     if tree.get("type") == "TABLE_FUNCTION" and (events := macro_arguments(tree["function"]).get("events")):

@@ -7,7 +7,6 @@ from typing import NoReturn
 
 from fluvial.avro.schema import load_schema
 from fluvial.declare.lookups import Lookup
-from fluvial.declare.sql.grammar import check_syntax
 from fluvial.declare.sql.options import suggest_name
 from fluvial.declare.topics import SHIPPED_TOPICS
 from fluvial.declare.views import SqlTable, View
@@ -17,7 +16,7 @@ from fluvial.plan.views.binding import bind_view
 from fluvial.plan.views.database import quote_name
 from fluvial.plan.views.pipeline_queries import find_obstacle, translate_pipeline
 from fluvial.plan.views.references import Reference, find_references
-from fluvial.plan.views.refusals import IMPORT_HINT, check_deterministic
+from fluvial.plan.views.refusals import IMPORT_HINT
 from fluvial.plan.views.topic_tables import sql_name, topic_table
 
 _FILE = re.compile(r"/|\.(csv|tsv|parquet|\w*json\w*|gz|xlsx|\w*db)$")
@@ -34,7 +33,10 @@ class ResolvedView:
 
 
 class ViewResolver:
-    """Checks views in any order. The topics that they read become tables of the graph. Names are compared in lower case."""
+    """Checks views that have passed the `ComplexityChecker`, in any order.
+
+    The topics that they read become tables of the graph. Names are compared in lower case.
+    """
 
     def __init__(self, graph: GraphDraft, views: Sequence[View]) -> None:
         self._graph = graph
@@ -55,8 +57,6 @@ class ViewResolver:
         """
         if view.name in self._resolved:
             return self._resolved[view.name]
-        check_syntax(view.select, view.location, f"view {view.name}")
-        check_deterministic(view)
         readers = (*readers, view.name)
         tables: dict[str, SqlTable] = {}
         upstream: dict[str, View] = {}

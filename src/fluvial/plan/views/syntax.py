@@ -5,7 +5,9 @@ from collections.abc import Callable, Iterator
 from functools import cache, lru_cache
 from typing import Any
 
-from fluvial.plan.views.database import DECLARED_DEPTH, open_database, quote_text
+import duckdb
+
+from fluvial.plan.views.database import open_database, quote_text
 
 Tree = dict[str, Any]
 
@@ -18,14 +20,13 @@ _AGGREGATE_MACROS = (
 _UNNESTING = ("unnest", "unlist", "generate_subscripts", "regexp_split_to_table")
 
 
+class PlanTooLargeError(Exception):
+    """Planning a view exceeds a limit."""
+
+
 @cache
 def _planning_database() -> Any:
     return open_database(PLANNING_BYTES)
-
-
-@cache
-def _describing_database() -> Any:
-    return open_database(PLANNING_BYTES, max_depth=DECLARED_DEPTH)
 
 
 def fetch_value(expression: str) -> Any:
@@ -37,7 +38,7 @@ def fetch_value(expression: str) -> Any:
 @lru_cache(4096)
 def describe(query: str) -> tuple[tuple[str, str], ...]:
     """Return the name and type of each column of a query, without running it. Raises DuckDB's error if it is invalid."""
-    with _describing_database().cursor() as cursor:
+    with _planning_database().cursor() as cursor:
         relation = cursor.sql(query)
         types = [str(kind).replace('"NULL"', "INTEGER") for kind in relation.types]
         return tuple(zip(relation.columns, types, strict=True))
@@ -47,7 +48,10 @@ def describe(query: str) -> tuple[tuple[str, str], ...]:
 def parse_query(query: str) -> Tree:
     """Return the tree of one valid query. Trees are shared: never change one."""
     serialized = fetch_value(f"json_serialize_sql({quote_text(query)})")
-    tree: Tree = json.loads(serialized, object_hook=_normalize_case)["statements"][0]["node"]
+    parsed = json.loads(serialized, object_hook=_normalize_case)
+    if parsed["error"]:
+        raise duckdb.ParserException(parsed["error_message"])
+    tree: Tree = parsed["statements"][0]["node"]
     return tree
 
 

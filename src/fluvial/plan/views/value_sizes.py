@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Sequence
 from itertools import count
 
-from fluvial.plan.views.syntax import Tree, integer_of
+from fluvial.plan.views.syntax import Tree, function_of, integer_of, walk
 
 # Values up to this size are not counted, so most statements never call the meter.
 SMALL_BYTES = 256
@@ -53,20 +53,22 @@ def _measure_resize(arguments: Sequence[Tree]) -> str:
     return f"__number(__a1) * greatest({filler}, {ITEM_BYTES})"
 
 
-def _is_character(expression: Tree) -> bool:
-    text = text_of(expression)
-    return text is not None and len(text) <= 1
+def _has_short_replacement(arguments: Sequence[Tree]) -> bool:
+    """Return whether a text grows by a small factor at most. The factors of nested calls would multiply."""
+    replacement = text_of(arguments[2])
+    is_nested = any(function_of(part) in SCALAR_FORMULAS for part in walk(arguments[0]))
+    return replacement is not None and len(replacement) <= (1 if is_nested else ITEM_BYTES)
 
 
 def _measure_replace(arguments: Sequence[Tree]) -> str | None:
-    if _is_character(arguments[-1]):
+    if len(arguments) < 3 or _has_short_replacement(arguments):
         return None
     matches = "(__bytes(__a0) - strlen(replace(__a0, __a1, ''))) / nullif(strlen(__a1), 0)"
     return _refine("__bytes(__a0) * strlen(__a2)", f"{matches} * (strlen(__a2) - strlen(__a1))")
 
 
 def _measure_regexp_replace(arguments: Sequence[Tree]) -> str | None:
-    if len(arguments) < 3 or _is_character(arguments[2]):
+    if len(arguments) < 3 or _has_short_replacement(arguments):
         return None
     matches = "1"
     if len(arguments) == 4:
