@@ -28,6 +28,7 @@ ALERT_HEADER = "fluvial-alerts"
 REFRESH_HEADER = "fluvial-refresh."
 # On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
 MEMORY_HEADER = "fluvial-view-memory"
+_MIN_MEMORY_MB = 256
 _BUCKETS = 256
 
 
@@ -47,7 +48,7 @@ def with_memory_limit(mark: ProducerRecord, memory_mb: int) -> ProducerRecord:
 def read_memory_limit(records: RecordColumns, row: int) -> int | None:
     """Return the memory limit in MB that a mark sets, if it has a valid one."""
     value = header_value(records, row, MEMORY_HEADER) or b""
-    return int(value) if value.isdigit() and len(value) < 10 else None
+    return max(int(value), _MIN_MEMORY_MB) if value.isdigit() and len(value) < 10 else None
 
 
 @dataclass(frozen=True, slots=True)

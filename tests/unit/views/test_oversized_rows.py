@@ -113,7 +113,7 @@ def test_rows_that_are_only_too_large_together_all_count(monkeypatch):
     monkeypatch.setattr(map_queue, "STATEMENTS_PER_REFRESH", 1)
     partitions = Partitions(plan("SELECT meter, sum(len(range(n))) AS total FROM readings GROUP BY ALL"))
     send(partitions, "readings", [row | {"meter": "a", "n": 3_000_000} for row in READINGS])
-    assert list(partitions.rows.values()) == [("a", 5_000_000)]
+    assert list(partitions.rows.values()) == [("a", 15_000_000)]
     assert partitions.failures == []
 
 
@@ -154,9 +154,9 @@ def test_wide_row_with_many_matches_is_joined_in_parts(monkeypatch):
 def test_group_that_does_not_fit_comes_back(monkeypatch, remedy):
     monkeypatch.setattr(portions, "ROWS_PER_REFRESH", 1_000)
     select = "SELECT meter, median(i) AS typical FROM orders, range(weight::INT) AS numbers(i) GROUP BY ALL"
-    large = {"id": 9, "version": 0, "meter": "a", "weight": 5_000}
+    large = {"id": 9, "version": 0, "meter": "a", "weight": 300_000}
     partitions = Partitions(plan(select))
-    set_memory(partitions, 1)
+    set_memory(partitions, 64)
     send(partitions, "orders", ORDERS)
     send(partitions, "orders", [large])
     assert_equals_sql(partitions, orders=ORDERS[1:])
@@ -167,6 +167,6 @@ def test_group_that_does_not_fit_comes_back(monkeypatch, remedy):
         large |= {"version": 1, "gone": True}
         send(partitions, "orders", [large])
     else:
-        set_memory(partitions, 16)
+        set_memory(partitions, 256)
     assert_equals_sql(partitions, orders=[*ORDERS, large])
     assert count_oversized(partitions) == 0
