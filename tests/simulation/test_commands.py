@@ -19,7 +19,7 @@ SCENARIOS = (
     ("apply", "apply", "replay"),
 )
 FIXED_SEEDS = split_seeds(range(40), default=2)
-VIEW_SEEDS = (4, 0, 1, 2, 3, 9)
+VIEW_SEEDS = (0, 2, 3, 9, 16, 22)
 FIXED_VIEW_SEEDS = split_seeds(VIEW_SEEDS, default=1, unit=0)
 # A run takes about as long as so many without commands. `--seeds` is divided by it.
 SEED_COST = 10

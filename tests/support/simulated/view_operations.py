@@ -60,6 +60,7 @@ STEPS = (
     "roll back and apply",
     "damage",
     "roll back and erase",
+    "drop and undo",
 )
 ORDERS_PER_BURST = 15
 # How long workers run in an unusual way: enough for a start and two checkpoints.
@@ -107,6 +108,8 @@ class OperatedViews(SimulatedDeployment):
         self._expired_order_ids: set[int] = set()
         # By view: the orders that the operator has given up with `--incomplete`.
         self._waived_order_ids: dict[str, set[int]] = {}
+        # The query of each view that would continue from its state if it were declared again.
+        self._suspended_selects: dict[str, str] = {}
         # The views that may need records which Kafka has deleted, and those of which a worker has said so.
         self._stranded_views: set[str] = set()
         self._held_views: set[str] = set()
@@ -174,6 +177,12 @@ class OperatedViews(SimulatedDeployment):
     async def _drop(self) -> None:
         await self._apply(self._draw_smaller_file())
 
+    async def _drop_and_undo(self) -> None:
+        file = self._file
+        await self._apply(self._draw_smaller_file(), PlanOptions())
+        await asyncio.sleep(self._choices.uniform(0, EPISODE_SECONDS))
+        await self._apply(file)
+
     async def _erase(self, absent_views: Collection[str] = ()) -> None:
         def erase() -> None:
             erasure = Erasure(self.settings, self.catalog, "customer", name)
@@ -198,6 +207,7 @@ class OperatedViews(SimulatedDeployment):
         await self._wait_until_none(lambda: [one.name for one in self.processes if one.alive and one.paused])
         await asyncio.sleep(HEARTBEAT_SECONDS)
         self._stranded_views.update(absent_views)
+        self._suspended_selects = {}
         for tp, end in ends.items():
             written = self.group(SINKS_GROUP).committed.get(tp, 0) if tp.topic in self._result_topics else end
             self.brokers.expire(*tp, min(end, written))
@@ -259,6 +269,7 @@ class OperatedViews(SimulatedDeployment):
             log.records[index] = log.records[index]._replace(value=bytes([value[0] ^ 1]) + value[1:])
         if self._expired_order_ids:
             self._stranded_views.update(self._file)
+            self._suspended_selects = {}
             await self._recover()
 
     # --- the operator
@@ -294,16 +305,13 @@ class OperatedViews(SimulatedDeployment):
         self.written = {view.result_topic: view_target(view.layout) for view in self.catalog.views}
         self._result_topics.update(self.written)
 
-    async def _apply(self, file: SqlFile) -> None:
+    async def _apply(self, file: SqlFile, options: PlanOptions | None = None) -> None:
         """Apply a file. If that is refused, either accept the loss, or return to the deployed file."""
-        new_views = {
-            name
-            for name in file
-            if name not in self._file or write_select(file, name) != write_select(self._file, name)
-        }
+        stored_selects = self._suspended_selects | {name: write_select(self._file, name) for name in self._file}
+        new_views = {name for name in file if write_select(file, name) != stored_selects.get(name)}
         self.trace.note(f"declared: {file}")
         self._install(file)
-        options = PlanOptions(drop_removed=self._choices.random() < 0.5)
+        options = options or PlanOptions(drop_removed=self._choices.random() < 0.5)
         refused_views = await self._run_apply(options)
         if refused_views != (new_views if self._expired_order_ids else set()):
             raise ViolationError(f"`apply` refuses {sorted(refused_views)}, of the new views {sorted(new_views)}")
@@ -312,6 +320,8 @@ class OperatedViews(SimulatedDeployment):
                 self._restart(self._file)
                 return
             await self._accept_loss(refused_views, options)
+        keeps_states = self._expired_order_ids and not options.drop_removed
+        self._suspended_selects = stored_selects if keeps_states else {}
         self._older_files.append(self._file)
         self._file = file
 
