@@ -2,7 +2,7 @@
 
 An expired cell counts as a tombstone until ``gc_grace_seconds`` after it was written, and Cassandra aborts a page after 100,000
 of them. That happens in tables whose retention is shorter. Such a table is read in two parts, around the time of these rows:
-`TableReader` would get through them, but they can be several days of the whole table.
+`KeyRangeReader` would get through them, but they can be several days of the whole table.
 """
 
 import time
@@ -17,8 +17,8 @@ from fluvial.query import QueryTable
 from fluvial.query.cells import RawPage
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.table_reader import (
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
 )
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
@@ -38,21 +38,21 @@ class Lifetime:
 
 @dataclass(frozen=True, slots=True)
 class TimeSlice:
-    """The rows with ``begin_ms`` ≤ time < ``end_ms``; None is unlimited. For ``recovers``, see `Selection`."""
+    """The rows with ``begin_ms`` ≤ time < ``end_ms``; None is unlimited. For ``recovers``, see `CqlSelect`."""
 
     begin_ms: int | None = None
     end_ms: int | None = None
     recovers: bool = True
 
     def read_pages(
-        self, session: Any, selection: Selection, partition: tuple[Any, ...] | None = None
+        self, session: Any, selection: CqlSelect, partition: tuple[Any, ...] | None = None
     ) -> Iterator[RawPage]:
         """Start to read them in one partition, or in all."""
-        reader = TableReader(session, replace(selection, recovers=self.recovers))
+        reader = KeyRangeReader(session, replace(selection, recovers=self.recovers))
         return reader.read(KeyRange(partition, begin=self.begin_ms, end=self.end_ms))
 
     def read_rows(
-        self, session: Any, selection: Selection, partition: tuple[Any, ...] | None = None
+        self, session: Any, selection: CqlSelect, partition: tuple[Any, ...] | None = None
     ) -> Iterator[tuple[Any, ...]]:
         """Like `read_pages`, but return rows with the driver's values."""
         return (row for page in self.read_pages(session, selection, partition) for row in page.decode_rows())
@@ -100,5 +100,5 @@ def read_around_expired(read: Callable[[TimeSlice], Result], expired: tuple[int,
 
 def select_partitions(session: Any, table: QueryTable, times: TimeSlice) -> Iterator[tuple[Any, ...]]:
     """Yield the key of each partition that has rows in a time slice; its bucket, if any, is the last part, as a date."""
-    for row in times.read_rows(session, Selection(table, table.partition_columns, is_distinct=True)):
+    for row in times.read_rows(session, CqlSelect(table, table.partition_columns, is_distinct=True)):
         yield row if table.bucket is None else (*row[:-1], row[-1].date())

@@ -28,8 +28,8 @@ from fluvial.query import QueryError, QueryTable, describe_table, describe_table
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.plan import key_text
 from fluvial.query.table_reader import (
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
 )
 from fluvial.query.tables import CATALOGUE, CATALOGUED_MS, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
 from fluvial.settings import CassandraSettings
@@ -408,7 +408,7 @@ def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], i
 
 def _latest_times(session: Any, table: QueryTable) -> list[_Series]:
     """Return the series of a table of latest events, each with the least and the greatest time of its rows."""
-    reader = TableReader(session, Selection(table, [*table.with_primary_key(), table.time]))
+    reader = KeyRangeReader(session, CqlSelect(table, [*table.with_primary_key(), table.time]))
     series = []
     for key, rows in groupby(reader.read_rows(KeyRange()), lambda row: row[: len(table.key)]):
         times = [ms_from_datetime(row[-1]) for row in rows]
@@ -429,8 +429,8 @@ def _first_and_last_times(
     session: Any, table: QueryTable, buckets: dict[_Key, tuple[date, date]], times: TimeSlice
 ) -> Iterator[_Series]:
     """Yield each key with the times of its first and last rows, in epoch ms."""
-    oldest = Selection(table, table.clustering_columns, order="oldest", limit=1)
-    newest = Selection(table, table.clustering_columns, order="newest", limit=1)
+    oldest = CqlSelect(table, table.clustering_columns, order="oldest", limit=1)
+    newest = CqlSelect(table, table.clustering_columns, order="newest", limit=1)
 
     def ask(key: _Key, span: tuple[date, date]) -> tuple[_Key, list[Any]]:
         pairs = zip((oldest, newest), span, strict=True)

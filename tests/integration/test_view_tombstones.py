@@ -24,10 +24,11 @@ CREATE MATERIALIZED VIEW sparse WITH (key = 'device') AS
 SELECT device, id, {", ".join(f"if(measure = {name[1:]}, id, NULL) AS {name}" for name in MEASURES)} FROM readings;
 """
 QUEUES = """
-CREATE TABLE jobs (id BIGINT PRIMARY KEY, queue VARCHAR NOT NULL, due TIMESTAMPTZ NOT NULL, status VARCHAR) WITH (time = 'due');
+CREATE TABLE jobs (id BIGINT PRIMARY KEY, queue VARCHAR NOT NULL, due TIMESTAMPTZ NOT NULL, status VARCHAR);
 CREATE MATERIALIZED VIEW by_id AS SELECT id, queue FROM jobs WHERE status = 'open';
 CREATE MATERIALIZED VIEW by_queue WITH (key = 'queue') AS SELECT id, queue FROM jobs WHERE status = 'open';
-CREATE MATERIALIZED VIEW by_time WITH (key = 'queue') AS SELECT id, queue, due FROM jobs WHERE status = 'open';
+CREATE MATERIALIZED VIEW by_time WITH (key = 'queue') AS
+SELECT id, queue, date_trunc('hour', due) AS due FROM jobs WHERE status = 'open' GROUP BY ALL;
 """
 UNDER_ONE_KEY = {
     "by_queue": "queue = 'mail' AND fluvial_partition = 0 AND fluvial_id IN ?",
@@ -96,7 +97,7 @@ def write_departures(session, count):
 def follow_positions(session, table, keys, order):
     ids = []
     after = None
-    while pages := list(read_pages(session, plan(table, keys, order=order, limit=17, after=after))):
+    while pages := list(read_pages(session, plan(table, keys, order=order, limit=23, after=after))):
         ids += [number for page in pages for number in page.batch["id"].to_pylist()]
         after = pages[-1].last
     return ids

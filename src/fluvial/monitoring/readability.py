@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 from cassandra import ReadFailure
 
 from fluvial.query import QueryTable
-from fluvial.query.table_reader import ABORTED_READS, PAGE_ROWS, Selection
+from fluvial.query.table_reader import ABORTED_READS, PAGE_ROWS, CqlSelect
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired
 
 # Reading all of a large table would take hours.
@@ -29,7 +29,7 @@ def find_read_failure(session: Any, table: QueryTable, lifetime: Lifetime | None
     Raises:
         DRIVER_ERRORS: Cassandra does not answer.
     """
-    selection = Selection(table, table.with_primary_key(), limit=SAMPLED_ROWS)
+    selection = CqlSelect(table, table.with_primary_key(), limit=SAMPLED_ROWS)
     expired = expired_range(session, table, lifetime)
 
     def read_sample(times: TimeSlice) -> None:

@@ -32,6 +32,7 @@ INTEGER_DOMAINS = {
 }
 # From an hour to 60 years.
 _AGES_MS = tuple(3_600_000 << power for power in range(20))
+_TIME_UNITS_MS = (86_400_000, 3_600_000, 60_000, 1_000)
 _SEQUENTIAL_IDS = tuple(1 << bits for bits in range(20, 60, 4))
 _SMALL_NUMBERS = (*range(16), *(16 << power for power in range(8)))
 
@@ -117,9 +118,7 @@ class KeyRange:
         values = self._list_values(column)
         if values.stop - values.start == 1:
             return self._with_prefix((*self.prefix, values.start)).split_slice(columns, now_ms)
-        cuts = sorted({cut for cut in _guess_cuts(column.cql_type, now_ms) if values.start < cut < values.stop})
-        if len(cuts) < 2:
-            cuts = _cut_evenly(values)
+        cuts = _choose_cuts(values, column.cql_type, now_ms)
         parts = [replace(self, begin=begin, end=end) for begin, end in pairwise([self.begin, *cuts, self.end]) if cuts]
         return parts[::-1] if column.is_descending else parts
 
@@ -129,6 +128,20 @@ class KeyRange:
     def _list_values(self, column: ClusteringColumn) -> range:
         domain = INTEGER_DOMAINS[column.cql_type]
         return range(domain.start if self.begin is None else self.begin, domain.stop if self.end is None else self.end)
+
+
+def _choose_cuts(values: range, cql_type: str, now_ms: int) -> list[int]:
+    """Return the starts of all parts but the first, ascending. Any choice is correct; a good one saves aborted requests."""
+    possible = values[1:]
+    cuts = {cut for cut in _guess_cuts(cql_type, now_ms) if cut in possible}
+    if len(cuts) < 2:
+        cuts = set(_cut_evenly(values))
+    # A time that many rows share is usually the start of a window, so round times get parts of their own.
+    for unit_ms in _TIME_UNITS_MS if cql_type == "timestamp" else ():
+        round_times = values[-values.start % unit_ms :: unit_ms]
+        if len(round_times) <= PARTS_PER_SPLIT:
+            cuts.update(cut for time_ms in round_times for cut in (time_ms, time_ms + 1) if cut in possible)
+    return sorted(cuts)
 
 
 def _cut_evenly(values: range) -> list[int]:

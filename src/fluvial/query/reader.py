@@ -30,8 +30,8 @@ from fluvial.query.plan import (
     plan,
 )
 from fluvial.query.table_reader import (
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
     list_partitions,
     read_ahead,
 )
@@ -198,7 +198,9 @@ def _parts(session: Any, query: Query, level: int | None, ahead: int) -> Iterato
         ahead = min(ahead, max(query.limit, AHEAD_WITH_LIMIT))
 
     readers = {
-        limit: TableReader(session, Selection(query.table, query.fetched, order=query.order, limit=limit, level=level))
+        limit: KeyRangeReader(
+            session, CqlSelect(query.table, query.fetched, order=query.order, limit=limit, level=level)
+        )
         for limit in {query.limit or _ALL, _ALL}
     }
 

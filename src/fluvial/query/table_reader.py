@@ -36,7 +36,7 @@ Request = TypeVar("Request")
 
 
 @dataclass(frozen=True, slots=True)
-class Selection:
+class CqlSelect:
     """What is read of each range, and how.
 
     Attributes:
@@ -65,10 +65,10 @@ class Selection:
         return min(self.page_rows, self.limit or self.page_rows)
 
 
-class TableReader:
+class KeyRangeReader:
     """Executes a selection. Blocking; its methods and iterators raise `DRIVER_ERRORS`."""
 
-    def __init__(self, session: Any, selection: Selection) -> None:
+    def __init__(self, session: Any, selection: CqlSelect) -> None:
         table = selection.table
         self._session = session
         self._selection = selection
@@ -200,7 +200,7 @@ class TableReader:
         key = parts[0] if len(parts) == 1 else b"".join(struct.pack(">H", len(part)) + part + b"\0" for part in parts)
         return int(Murmur3Token.hash_fn(key))
 
-    def _send(self, key_range: KeyRange, selection: Selection) -> Any:
+    def _send(self, key_range: KeyRange, selection: CqlSelect) -> Any:
         table = selection.table
         conditions = dict(self._list_conditions(key_range))
         values = list(conditions.values())
@@ -245,8 +245,8 @@ def list_partitions(session: Any, table: QueryTable, limit: int) -> list[tuple[A
     Raises:
         DRIVER_ERRORS: Cassandra does not answer.
     """
-    selection = Selection(table, table.partition_columns, limit=limit, is_distinct=True)
-    return list(islice(TableReader(session, selection).read_rows(KeyRange()), limit))
+    selection = CqlSelect(table, table.partition_columns, limit=limit, is_distinct=True)
+    return list(islice(KeyRangeReader(session, selection).read_rows(KeyRange()), limit))
 
 
 def follow_pages(future: Any) -> Iterator[RawPage]:

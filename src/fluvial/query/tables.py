@@ -21,8 +21,8 @@ from fluvial.columnar.view_layout import FIRST_MS, LAST_MS, PARTITION, ROW_ID, V
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.plan import DAY_MS, NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 from fluvial.query.table_reader import (
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
     list_partitions,
 )
 
@@ -279,8 +279,8 @@ def _scan_keys(session: Any, table: QueryTable, after: str | None) -> Iterator[s
         where = " AND ".join(f"{protect_name(name)} = ?" for name in table.partition_columns)
         statement = prepare_cached(session, f"SELECT {ROW_ID} FROM {table.cql_name} WHERE {where}")  # noqa: S608 (quoted)
         key_range = key_range.after_token(Murmur3Token.hash_fn(statement.bind(start).routing_key))
-    selection = Selection(table, table.partition_columns, page_rows=_PAGE_ROWS, is_distinct=True)
-    yield from map(key_text, TableReader(session, selection).read_rows(key_range))
+    selection = CqlSelect(table, table.partition_columns, page_rows=_PAGE_ROWS, is_distinct=True)
+    yield from map(key_text, KeyRangeReader(session, selection).read_rows(key_range))
 
 
 def find_seen_hours(session: Any, table: QueryTable, key: Sequence[Any]) -> tuple[datetime, datetime] | None:

@@ -10,8 +10,8 @@ from fluvial.columnar.view_layout import EXACT, ViewLayout
 from fluvial.query.cells import decoded
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.table_reader import (
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
 )
 from fluvial.query.tables import describe_view, no_answer
 
@@ -26,7 +26,7 @@ def scan_versions(session: Any, keyspace: str, layout: ViewLayout, columns: Iter
     """
     types = {name: layout.cql_types[name] for name in (*layout.partition_key, *layout.clustering, *columns)}
     table = describe_view(keyspace, layout.name, layout)
-    reader = TableReader(session, Selection(table, list(types), [f"WRITETIME({EXACT}) AS {VERSION}"]))
+    reader = KeyRangeReader(session, CqlSelect(table, list(types), [f"WRITETIME({EXACT}) AS {VERSION}"]))
     try:
         for page in reader.read(KeyRange()):
             if page.rows:

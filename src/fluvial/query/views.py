@@ -21,8 +21,8 @@ from fluvial.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, Page
 from fluvial.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
 from fluvial.query.table_reader import (
     PAGE_ROWS,
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
     read_ahead,
 )
 from fluvial.query.tables import find_seen_hours
@@ -42,13 +42,13 @@ def scan_cells(session: Any, table: QueryTable, columns: Sequence[str]) -> Itera
     Raises:
         DRIVER_ERRORS: Cassandra does not answer.
     """
-    return _scan(session, Selection(table, columns), None)
+    return _scan(session, CqlSelect(table, columns), None)
 
 
-def _scan(session: Any, selection: Selection, position: Sequence[int] | None) -> Iterator[pa.Table]:
+def _scan(session: Any, selection: CqlSelect, position: Sequence[int] | None) -> Iterator[pa.Table]:
     table = selection.table
     fetched = table.with_primary_key(selection.columns)
-    reader = TableReader(session, replace(selection, columns=fetched, expressions=[f"{table.cql_token} AS {RANK}"]))
+    reader = KeyRangeReader(session, replace(selection, columns=fetched, expressions=[f"{table.cql_token} AS {RANK}"]))
     ranges = [KeyRange()]
     if position is not None:
         token, *row = position
@@ -71,8 +71,8 @@ class ViewReader:
         needed = {*query.columns, *layout.key, *layout.clustering, EXACT}
         self._fetched = [name for name in layout.cql_types if name in needed]
         page_rows = min(PAGE_ROWS, max(query.limit or PAGE_ROWS, _LEAST_PAGE_ROWS))
-        self._selection = Selection(query.table, self._fetched, order=query.order, page_rows=page_rows, level=level)
-        self._reader = TableReader(session, self._selection)
+        self._selection = CqlSelect(query.table, self._fetched, order=query.order, page_rows=page_rows, level=level)
+        self._reader = KeyRangeReader(session, self._selection)
 
     def read_pages(self, batch_rows: int) -> Iterator[Page]:
         """Yield the rows in order, about ``batch_rows`` at a time.

@@ -22,8 +22,8 @@ from fluvial.query.pages import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS
 from fluvial.query.table_reader import (
     ABORTED_READS,
     PAGE_ROWS,
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
     follow_pages,
     list_partitions,
     read_ahead,
@@ -144,12 +144,12 @@ class CassandraStore:
         """Return the number of rows in the partitions of the first keys."""
         ranges = [_key_range(table, group, group.keys[:1]) for group in partitions]
         with _answered(table.name):
-            counter = TableReader(self._session, Selection(table, (), ["count(*)"], recovers=False))
+            counter = KeyRangeReader(self._session, CqlSelect(table, (), ["count(*)"], recovers=False))
             try:
                 answers = [counter.read_rows(key_range) for key_range in ranges]
                 return sum(count for answer in answers for (count,) in answer)
             except ABORTED_READS:
-                reader = TableReader(self._session, Selection(table, table.with_primary_key()))
+                reader = KeyRangeReader(self._session, CqlSelect(table, table.with_primary_key()))
                 return sum(page.rows for _, page in read_ahead(reader.read, ranges, AHEAD))
 
     def read(self, reading: Reading, partitions: Iterable[Partitions]) -> Iterator[pa.RecordBatch]:
@@ -169,8 +169,8 @@ class CassandraStore:
                     yield group, some
 
         @cache
-        def open_reader(varying: str | None) -> TableReader:
-            return TableReader(self._session, Selection(table, [*regular, *filter(None, [varying])]))
+        def open_reader(varying: str | None) -> KeyRangeReader:
+            return KeyRangeReader(self._session, CqlSelect(table, [*regular, *filter(None, [varying])]))
 
         def send(request: tuple[Partitions, Sequence[tuple[Any, ...]]]) -> Iterator[RawPage]:
             group, keys = request

@@ -13,7 +13,7 @@ from cassandra.metadata import Murmur3Token
 from fluvial.query import QueryTable, table_reader
 from fluvial.query.cells import RawPage
 from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import Selection, TableReader
+from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 
 COLUMNS = {"key": "int", "day": "int", "at": "timestamp", "part": "int", "id": "bigint"}
 TABLE = QueryTable("tests", "jobs", (("key", "int"),), "day", "at", tuple(COLUMNS.items()), ("part", "id"))
@@ -37,7 +37,7 @@ class PagedFuture:
         pass
 
 
-class MemoryReader(TableReader):
+class MemoryReader(KeyRangeReader):
     """``rows`` says for each primary key whether it is alive. Each live row has ``nulls`` tombstones."""
 
     def __init__(self, selection, rows, *, nulls=0, errors=()):
@@ -114,18 +114,18 @@ def draw_rows(seed):
 def test_scans_return_each_row_and_partition_once_and_in_order(seed, monkeypatch):
     if seed % 2:  # several partitions are then searched together
         monkeypatch.setattr(table_reader, "FEW_TOKENS", 1 << 64)
-    reader = MemoryReader(Selection(TABLE, list(COLUMNS), page_rows=2), draw_rows(seed))
+    reader = MemoryReader(CqlSelect(TABLE, list(COLUMNS), page_rows=2), draw_rows(seed))
     expected = reader.list_live(KeyRange())
     assert list(reader.read_rows(KeyRange())) == expected
 
-    reader = MemoryReader(Selection(TABLE, ["key", "day"], page_rows=2, is_distinct=True), draw_rows(seed))
+    reader = MemoryReader(CqlSelect(TABLE, ["key", "day"], page_rows=2, is_distinct=True), draw_rows(seed))
     assert list(reader.read_rows(KeyRange())) == list(dict.fromkeys(row[:2] for row in expected))
 
 
 @pytest.mark.parametrize("seed", range(25))
 @pytest.mark.parametrize(("keys", "order"), [(0, "oldest"), ([0, 1, 3], None)])
 def test_named_partitions_return_each_row_once_and_in_order(seed, keys, order):
-    reader = MemoryReader(Selection(TABLE, list(COLUMNS), order=order, page_rows=2), draw_rows(seed))
+    reader = MemoryReader(CqlSelect(TABLE, list(COLUMNS), order=order, page_rows=2), draw_rows(seed))
     key_range = KeyRange((keys, 0), begin=0 if seed % 2 else None)
     assert list(reader.read_rows(key_range)) == reader.list_live(key_range)
 
@@ -133,7 +133,7 @@ def test_named_partitions_return_each_row_once_and_in_order(seed, keys, order):
 def test_texts_are_read_in_smaller_pages_but_not_divided(monkeypatch):
     monkeypatch.setattr(table_reader, "SMALL_PAGE_CELLS", MAX_TOMBSTONES)
     table = QueryTable("tests", "sites", TABLE.key, "day", "at", (*TABLE.columns[:3], ("name", "text")), ("name",))
-    selection = Selection(table, list(table.cell_types))
+    selection = CqlSelect(table, list(table.cell_types))
     rows = [(0, 0, 0, "a" * length) for length in range(20)]
     sparse = MemoryReader(selection, dict.fromkeys(rows, True), nulls=3)
     assert list(sparse.read_rows(KeyRange())) == rows
@@ -143,7 +143,7 @@ def test_texts_are_read_in_smaller_pages_but_not_divided(monkeypatch):
 
 
 def test_timeouts_are_overcome_unless_they_persist():
-    selection = Selection(TABLE, list(COLUMNS))
+    selection = CqlSelect(TABLE, list(COLUMNS))
     rows = {(0, 0, 0, 0, 0): True}
     slow = MemoryReader(selection, rows, errors=[ReadTimeout("slow"), OperationTimedOut()])
     assert list(slow.read_rows(KeyRange())) == list(rows)

@@ -27,7 +27,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
 from fluvial.query import QueryTable, key_text, parse_key
 from fluvial.query.table_reader import (
-    Selection,
+    CqlSelect,
     read_ahead,
 )
 from fluvial.query.tables import all_series, catalogues_of
@@ -156,7 +156,7 @@ class SubjectTables:
         position = _key_names(table).index(self._subject.field)
         partitions = select_partitions(self._session, table, times)
         rows.keys = {key for key in partitions if str(key[position]) in self._subject.ids}
-        selection = Selection(table, table.clustering_columns, [_write_time(table)])
+        selection = CqlSelect(table, table.clustering_columns, [_write_time(table)])
         for _, page in read_ahead(partial(times.read_pages, self._session, selection), rows.keys, CONCURRENCY):
             for moment, *_, written in page.decode_rows():
                 rows.add(moment, written)
@@ -166,7 +166,7 @@ class SubjectTables:
         rows = TableRows(table)
         primary_key = [*table.partition_columns, *table.clustering_columns]
         names = list(dict.fromkeys([*primary_key, table.time, *(["pipeline"] if table.name == ALERTS else [])]))
-        for *values, written in times.read_rows(self._session, Selection(table, names, [_write_time(table)])):
+        for *values, written in times.read_rows(self._session, CqlSelect(table, names, [_write_time(table)])):
             row = dict(zip(names, values, strict=True))
             if self._owns(table, row):
                 if table.bucket is None:

@@ -18,8 +18,8 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import describe_tables
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.table_reader import (
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
 )
 from fluvial.query.tables import no_answer, stored_layouts
 from fluvial.query.view_versions import VERSION, scan_versions
@@ -84,9 +84,9 @@ class StoredRows:
         if name not in self._tables:
             return None
         table = self._tables[name]
-        selection = Selection(table, table.with_primary_key(["window_start", "window_end"]), limit=1)
+        selection = CqlSelect(table, table.with_primary_key(["window_start", "window_end"]), limit=1)
         try:
-            row = next(TableReader(self.session, selection).read_rows(KeyRange()), None)
+            row = next(KeyRangeReader(self.session, selection).read_rows(KeyRange()), None)
         except DRIVER_ERRORS as e:
             raise no_answer(name, e) from None
         return None if row is None else ms_from_datetime(row[1] or row[0]) - ms_from_datetime(row[0])

@@ -19,8 +19,8 @@ from fluvial.query.cells import RawPage, decoded
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.table_reader import (
     PAGE_ROWS,
-    Selection,
-    TableReader,
+    CqlSelect,
+    KeyRangeReader,
     read_ahead,
 )
 from fluvial.query.tables import TOMBSTONES_HINT
@@ -46,12 +46,14 @@ def scan_rows(session: Any, table: QueryTable, span: WindowRange) -> Iterator[pa
     Raises:
         QueryError: Cassandra does not answer.
     """
-    reader = TableReader(session, Selection(table, [name for name, _ in table.columns]))
+    reader = KeyRangeReader(session, CqlSelect(table, [name for name, _ in table.columns]))
     try:
         if table.bucket is None:
             yield from _decoded_parts(table, reader.read(KeyRange()))
             return
-        listed = TableReader(session, Selection(table, table.partition_columns, is_distinct=True)).read_rows(KeyRange())
+        listed = KeyRangeReader(session, CqlSelect(table, table.partition_columns, is_distinct=True)).read_rows(
+            KeyRange()
+        )
         first = _bucket_of(span.begin, table.bucket)
         last = _bucket_of(span.end - 1, table.bucket)
         keys = (key for key in listed if first <= key[-1].date() <= last)
