@@ -72,7 +72,7 @@ def raise_retentions(admin: KafkaAdmin, requirements: Mapping[str, RequiredReten
         try:
             admin.alter_topic_config(short.topic, short.config)
         except TransportError as error:
-            log.warning("%s. Its %s, so %s; to fix: %s", error.message, short.problem, short.risk, short.hint)
+            log.warning("%s, so %s (%s); to fix: %s", short.problem, short.risk, error.message, short.hint)
         else:
             log.info("topic %s now has %s", short.topic, short.assignments)
             findings.append(Finding("topic", short.topic, "altered", notes=(f"it now has {short.assignments}",)))
