@@ -25,7 +25,7 @@ from fluvial.log.versions import generation_of, last_version, version_of
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.views.planned import PlannedView
-from fluvial.query import QueryTable, key_text, parse_key
+from fluvial.query import QueryTable, describe_table, key_text, parse_key
 from fluvial.query.table_reader import (
     CqlSelect,
     read_ahead,
@@ -244,6 +244,17 @@ class ExpectedRows:
                 partition = (*key[:partition_fields], _date(day))
                 by_row = self._field in table.clustering
                 self.keys[table.name].add((*partition, start, *key[partition_fields:]) if by_row else partition)
+
+
+def read_alert_states(session: Any, lifetime: Lifetime | None) -> set[tuple[str, str, bool]]:
+    """Return the rule and key of all alerts in the session's keyspace, each with whether it is active."""
+    table = describe_table(session, session.keyspace, ALERTS)
+
+    def read(times: TimeSlice) -> set[tuple[str, str, bool]]:
+        rows = times.read_rows(session, CqlSelect(table, ["rule", "key", "resolved_at"]))
+        return {(rule, key, resolved_at is None) for rule, key, resolved_at in rows}
+
+    return set().union(*read_around_expired(read, expired_range(session, table, lifetime)))
 
 
 def _partitions_between(table: QueryTable, series: Iterable[str], begin_ms: int, end_ms: int) -> set[Key]:

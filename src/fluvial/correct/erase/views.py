@@ -20,11 +20,11 @@ from fluvial.cassandra import cassandra_errors, connected
 from fluvial.columnar.records import I64
 from fluvial.correct.erase.archives import has_gap, read_content
 from fluvial.correct.erase.remaining import UNTIL_DELETED, Found, Remaining, remaining_in_topics
+from fluvial.correct.erase.tables import read_alert_states
 from fluvial.correct.erase.topics import RecordMatcher, Subject
 from fluvial.correct.erase.view_columns import id_columns_of_view, list_computed_keys
 from fluvial.correct.erase.view_history import erase_history, open_history
 from fluvial.correct.erase.view_tables import SubjectView
-from fluvial.correct.rebuild.stored_rows import StoredRows
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.log.sources import TopicSource, log_extent
@@ -33,6 +33,7 @@ from fluvial.plan.views.planned import PlannedView
 from fluvial.query import parse_key
 from fluvial.query.tables import stored_layouts
 from fluvial.settings import Settings
+from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.operators.views.marks import ErasureMark, read_erasure_marks
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews
@@ -194,16 +195,16 @@ class ViewErasure:
         }
         if not any(positions.values()):
             return frozenset()
-        resolved: set[tuple[str, str]] = set()
-        active: set[tuple[str, str]] = set()
+        lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.pipelines, self._settings.sink))
         with self._connect() as session:
-            parts = StoredRows(session, self._settings.cassandra.keyspace).scan(ALERTS_TABLE)
-            for alert in (alert for part in parts for alert in part.to_pylist()):
-                computed = positions.get(alert["rule"], ())
-                texts = [text for position, text in enumerate(parse_key(alert["key"])) if position in computed]
-                if any(map(self._subject.is_named_in, texts)):
-                    (active if alert["resolved_at"] is None else resolved).add((alert["rule"], alert["key"]))
-        return frozenset(resolved - active)
+            states = read_alert_states(session, lifetime)
+        active = {(rule, key) for rule, key, is_active in states if is_active}
+        return frozenset(
+            (rule, key)
+            for rule, key, _ in states
+            for position, text in enumerate(parse_key(key))
+            if position in positions.get(rule, ()) and (rule, key) not in active and self._subject.is_named_in(text)
+        )
 
     def _choose_awaited(self) -> None:
         deployment = read_deployment(self._settings)
