@@ -33,7 +33,7 @@ class Race:
         self.topics = {CHECKPOINTS: [], SEGMENTS: []}
         self.next_offset = 0
         self.written_through = 0
-        self.switch_rate = self.rng.choice([0.01, 0.05, 0.2])
+        self.switch_rate = self.rng.choice([0, 0.01, 0.05, 0.2])
         self.compaction_rate = self.rng.choice([0, 0.05, 1])
         self.failure_rate = self.rng.choice([0, 0.02])
         self.turns = [threading.Semaphore(0) for _ in range(WORKERS)]
@@ -63,10 +63,10 @@ class Race:
             self.current_turn = self.rng.choice(self.turns)
             self.current_turn.release()
 
-    def disturb(self):
+    def disturb(self, least_switch_rate=0.0):
         if self.is_undisturbed:
             return
-        if self.rng.random() < self.switch_rate:
+        if self.rng.random() < max(self.switch_rate, least_switch_rate):
             turn = self.current_turn
             self.pass_turn()
             turn.acquire()
@@ -121,8 +121,10 @@ class Race:
         self.is_undisturbed = was_undisturbed
 
     async def own_partition(self, checkpoints):
+        self.disturb(least_switch_rate=0.5)
         store, offset, arrays = self.recover()
         for _ in range(checkpoints):
+            self.disturb(least_switch_rate=0.5)
             offset += self.rng.choice([0, 1, 1, 2, 9])
             arrays = {name: arrays.get(name, part) for name, part in state_at(offset).items()}
             with suppress(PublishError):
@@ -161,3 +163,32 @@ def test_no_order_of_records_loses_a_checkpoint_or_leaves_garbage(seeds, monkeyp
         assert sum(b"manifest" in record.key for record in race.topics[CHECKPOINTS]) == 2
         links = {record.key.partition(b"@")[2] for record in race.topics[CHECKPOINTS] if b"@" in record.key}
         assert {record.key.partition(b"|")[0] for record in race.topics[SEGMENTS]} == links
+
+
+@pytest.mark.parametrize("moment", ["recovery", "first checkpoint"])
+def test_checkpoint_is_replaced_and_compacted_away_while_a_successor_takes_over(moment):
+    race = Race(0)
+    race.is_undisturbed = True
+
+    def write(store, offset, arrays):
+        asyncio.run(store.write(race, HERE, offset, {"offset": offset, "components": {"view": {"arrays": arrays}}}))
+        race.written_through = offset
+
+    def replace_checkpoint():
+        for offset in (2, 3):
+            write(former, offset, state_at(offset))
+        race.compact()
+
+    def read_and_interrupt(topic, spans):
+        yield from Race.read(race, topic, spans)
+        if moment == "recovery" and race.written_through == 1:
+            replace_checkpoint()
+
+    former, _, _ = race.recover()
+    write(former, 1, state_at(1))
+    race.read = read_and_interrupt
+    successor, _, arrays = race.recover()
+    if moment == "first checkpoint":
+        replace_checkpoint()
+    write(successor, 4, {name: arrays.get(name, part) for name, part in state_at(4).items()})
+    race.check_recovery()
