@@ -19,7 +19,7 @@ SCENARIOS = (
     ("apply", "apply", "replay"),
 )
 FIXED_SEEDS = split_seeds(range(40), default=2)
-VIEW_SEEDS = (0, 2, 3, 9, 16, 22)
+VIEW_SEEDS = (3, 0, 2, 9, 16, 22)
 FIXED_VIEW_SEEDS = split_seeds(VIEW_SEEDS, default=1, unit=0)
 # A run takes about as long as so many without commands. `--seeds` is divided by it.
 SEED_COST = 10
@@ -74,6 +74,11 @@ def test_fixed_seeds_take_each_step_after_kafka_has_deleted_records() -> None:
 
     assert with_shortened_log >= set(STEPS)
     assert with_whole_log >= {"add", "change", "damage"}  # these end differently then
+
+
+@pytest.mark.extended
+def test_removed_view_does_not_resume_without_the_state_of_a_partition() -> None:
+    assert run_views(42, ["expire", "drop", "damage", "roll back and apply"]) == []
 
 
 @pytest.mark.extended

@@ -62,9 +62,27 @@ def resume_views(views: Iterable[PlannedView], deployed: Deployed) -> tuple[Depl
     """Return the deployment in which those that have kept their state continue, and the change of each."""
     rebuilds = dict(deployed.deployment.rebuilds)
     changes = {}
-    for name in (view.name for view in views):
-        if name in rebuilds and rebuilds[name].status == "removed" and deployed.current(name, name):
+    for view in views:
+        name = view.name
+        if name in rebuilds and rebuilds[name].status == "removed" and _has_whole_state(view, deployed):
             rebuilds[name] = replace(rebuilds[name], status="log")
             effect = "continue from the state that it had when it was removed"
             changes[name] = Change(name, "add", deployed.deployment.generation(name), effects=(effect,))
     return replace(deployed, deployment=replace(deployed.deployment, rebuilds=rebuilds)), changes
+
+
+def _has_whole_state(view: PlannedView, deployed: Deployed) -> bool:
+    """Return whether a removed view has a state wherever it cannot read its records again. Damaged checkpoints lose it."""
+    stored_partitions = {(state.topic, state.partition) for state in deployed.current(view.name, view.name)}
+    start_offsets = {
+        (table.topic, partition): offset
+        for table in deployed.deployment.rebuilds[view.name].tables
+        for partition, offset in enumerate(table.first_offsets)
+    }
+    shortened_partitions = {
+        (topic, partition)
+        for topic in view.topics.values()
+        for partition, first_offset in enumerate(deployed.log(topic).first_offsets)
+        if first_offset > start_offsets.get((topic, partition), 0)
+    }
+    return bool(stored_partitions) and shortened_partitions <= stored_partitions
