@@ -235,7 +235,7 @@ class Recomputer(StatefulNode):
             for store in self.stores:
                 store.purge()
             return self._compute(region, needed, most_rows, failures)
-        error = LimitExceededError(f"its step '{self._node.kind}' reads {rows:,} rows at once ({MEMORY_HINT})")
+        error = LimitExceededError(f"its step '{self._node.description}' reads {rows:,} rows at once ({MEMORY_HINT})")
         examples = [store.read_page(region, (), 1)[0] for store in self.stores[:-1]]
         failures.append(self._isolator.describe(region, examples, error))
         self.oversized |= region
@@ -324,7 +324,7 @@ class Recomputer(StatefulNode):
 
     def _limit_result_rows(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> int | None:
         """Return how many rows a statement may yield, if these can be more than it reads."""
-        if self._node.kind.startswith(("whole", "constant")):
+        if self._node.fallback or not self._node.inputs:
             return max(MAX_RESULT_ROWS, self._scope_bytes // (8 * len(self._output.schema)))
         if not isinstance(self._node, Join):
             return None

@@ -37,7 +37,7 @@ coalesce(TRY_CAST(value AS DOUBLE), epoch(TRY_CAST(value AS TIMESTAMPTZ)), epoch
 _thread = threading.local()
 
 
-class LimitExceededError(duckdb.Error):
+class LimitExceededError(duckdb.Error):  # type: ignore[misc]
     """A statement builds larger values, or a larger result, than its caller allows. It may succeed with fewer rows."""
 
 
