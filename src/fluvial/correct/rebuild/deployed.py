@@ -78,12 +78,6 @@ class Deployed:
                     states.setdefault(component["owner"], []).append(state)
         return states
 
-    def left_out_owners(self) -> list[str]:
-        """Return those whose state a worker has only passed on."""
-        return sorted(
-            owner for owner, states in self.states_by_owner.items() if any(state.is_left_out for state in states)
-        )
-
     def current(self, operator: str, owner: str) -> list[StoredOperator]:
         """Return the states of an operator that workers would continue. ``owner`` is its pipeline or rekeyed topic."""
         return [state for state in self.stored(operator) if state.raised_by == self.deployment.raised_by(owner)]
