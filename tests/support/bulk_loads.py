@@ -105,14 +105,15 @@ async def stream_row_deletions(session, plan: InsertPlan, keys: list[bytes], clu
     schema = replace(read_schema(session, plan), regular=())
     # Flags, no empty clustering values; the sizes of this row and the previous one, and both times of the deletion.
     row = b"\x30\0" + clustering + b"\x03\0\0\0"
-    tokens, keys = zip(*sorted((Murmur3Token.hash_fn(key), key) for key in keys), strict=True)
+    tokens = np.array([Murmur3Token.hash_fn(key) for key in keys])
+    order = np.argsort(tokens)
     partitions = [len(key).to_bytes(2) + key + sstable._NOT_DELETED + row + sstable._END_OF_PARTITION for key in keys]
     file = sstable.SSTable(
         sstable._encode_header(schema, TimeBase(1, int(time.time()))),
-        np.array(tokens),
+        tokens[order],
         np.ones(len(keys), np.int64),
         pa.array(partitions, pa.large_binary()),
-        np.arange(len(keys)),
+        order,
     )
     for node, is_replica in read_ring(session, plan.keyspace).assign(file.tokens).items():
         await stream_sstable(node, schema.id, file.select(is_replica), 300)
