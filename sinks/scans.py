@@ -16,10 +16,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable
 from fluvial.query.cells import RawPage
 from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import (
-    CqlSelect,
-    KeyRangeReader,
-)
+from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
 

@@ -27,10 +27,7 @@ from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryError, QueryTable, describe_table, describe_tables
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.plan import key_text
-from fluvial.query.table_reader import (
-    CqlSelect,
-    KeyRangeReader,
-)
+from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.query.tables import CATALOGUE, CATALOGUED_MS, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import (
@@ -44,14 +41,7 @@ from fluvial.sinks.rows import (
     group_keys,
     row_batches,
 )
-from fluvial.sinks.scans import (
-    Lifetime,
-    TimeSlice,
-    expired_range,
-    lifetime_of,
-    read_around_expired,
-    select_partitions,
-)
+from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of, read_around_expired, select_partitions
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.writer import CassandraWriter
 

@@ -36,11 +36,7 @@ from fluvial.producers.external.tasks import cancel_all, first_of
 from fluvial.producers.external.time_order import Portion, TimeOrder
 from fluvial.producers.ticks import DELAY_MS, Ticker, broker_clock, partition_tick
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.transport.admin import (
-    RIGHTS_HINT,
-    KafkaAdmin,
-    TopicShape,
-)
+from fluvial.transport.admin import RIGHTS_HINT, KafkaAdmin, TopicShape
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.election import Election

@@ -4,12 +4,13 @@ Everything that a declaration or a client needs is imported from here: ``from fl
 """
 
 import importlib
+import sys
 from typing import TYPE_CHECKING, Any
 
-from fluvial._released import locate_released_modules
+from fluvial._released import ReleasedModuleImporter
 
 __version__ = "0.3.0"
-__path__.append(locate_released_modules(__name__))
+sys.meta_path.insert(0, ReleasedModuleImporter())
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
 _EXPORTS = {

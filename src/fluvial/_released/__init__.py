@@ -1,12 +1,49 @@
-"""Released import paths: thin modules that keep programs working whose imports name a module that is elsewhere.
+"""Released import paths. They keep programs working whose imports name a module that is elsewhere.
 
-This folder mirrors the package. A package with such modules appends its counterpart to its ``__path__``, so that
-``import fluvial.schemas.catalog`` finds ``_released/schemas/catalog.py``. fluvial itself imports none of them.
+``import fluvial.query`` returns the very module `fluvial.serving.query`, and so it is with the modules below it. Nothing is
+loaded until a program asks for it. fluvial itself uses none of these paths.
 """
 
-import os
+import importlib
+import importlib.util
+import sys
+from importlib.machinery import ModuleSpec
+from types import ModuleType
+
+# The current name of each released module or package.
+CURRENT_MODULES = {
+    "fluvial.kernel_cache": "fluvial.compiling.kernel_cache",
+    "fluvial.metrics": "fluvial.diagnostics.metrics",
+    "fluvial.producers.privacy": "fluvial.producers.convert.privacy",
+    "fluvial.schemas.alert_rules": "fluvial.declare.alert_rules",
+    "fluvial.schemas.avro": "fluvial.avro.schema",
+    "fluvial.schemas.catalog": "fluvial.plan.graph",
+    "fluvial.schemas.declarations": "fluvial._released.declarations",
+    "fluvial.services": "fluvial.run",
+    "fluvial.services.faust_app": "fluvial.run.worker",
+}
 
 
-def locate_released_modules(package: str) -> str:
-    """Return the folder with the thin modules of a package, such as ``"fluvial.schemas"``."""
-    return os.path.join(os.path.dirname(__file__), *package.split(".")[1:])
+def find_current_name(name: str) -> str | None:
+    """Return where a released module is now; None if the name is not a released path."""
+    package = name
+    while package and package not in CURRENT_MODULES:
+        package = package.rpartition(".")[0]
+    return CURRENT_MODULES[package] + name.removeprefix(package) if package else None
+
+
+class ReleasedModuleImporter:
+    """A finder and loader for `sys.meta_path`. It must come first: Python's own would load a moved file a second time."""
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
+        current_name = find_current_name(name)
+        if current_name is None or importlib.util.find_spec(current_name) is None:
+            return None
+        return ModuleSpec(name, self, loader_state=current_name)  # type: ignore[arg-type]
+
+    def create_module(self, spec: ModuleSpec) -> None:
+        """Let Python create an empty module, which `exec_module` replaces."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        assert module.__spec__ is not None
+        sys.modules[module.__name__] = importlib.import_module(module.__spec__.loader_state)

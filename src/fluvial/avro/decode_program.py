@@ -5,14 +5,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.avro import decode_kernel as kernel
-from fluvial.avro.schema import (
-    AvroField,
-    AvroType,
-    ColumnLayout,
-    ColumnSpec,
-    min_width,
-    same_name,
-)
+from fluvial.avro.schema import AvroField, AvroType, ColumnLayout, ColumnSpec, min_width, same_name
 from fluvial.errors import SchemaError
 
 # The stage that dead letters name for errors of these programs.

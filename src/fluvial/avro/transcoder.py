@@ -15,18 +15,8 @@ import numpy as np
 from fluvial.avro import decode_kernel as kernel
 from fluvial.avro.decode_program import STAGE, DecodeProgram, describe_error
 from fluvial.avro.header_ids import WriterSchemas
-from fluvial.avro.schema import (
-    ColumnLayout,
-    ColumnSpec,
-    UnknownSchemaError,
-    parse_type,
-    writer_schema,
-)
-from fluvial.columnar.records import (
-    I64,
-    RowError,
-    Spans,
-)
+from fluvial.avro.schema import ColumnLayout, ColumnSpec, UnknownSchemaError, parse_type, writer_schema
+from fluvial.columnar.records import I64, RowError, Spans
 from fluvial.errors import SchemaError
 
 MAX_DATUM_BYTES = 1 << 20

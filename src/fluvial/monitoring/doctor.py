@@ -26,13 +26,7 @@ from fluvial.provision.topics import ensure_topics, required_retentions, topic_s
 from fluvial.query import describe_table, describe_tables, known_keys
 from fluvial.query.tables import KNOWN_PARTITIONS, TOMBSTONES_HINT
 from fluvial.settings import Settings
-from fluvial.transport.admin import (
-    MISSING_GROUP,
-    RIGHTS_HINT,
-    KafkaAdmin,
-    KafkaRequestError,
-    partitions_of,
-)
+from fluvial.transport.admin import MISSING_GROUP, RIGHTS_HINT, KafkaAdmin, KafkaRequestError, partitions_of
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.web.keys import KeyFile
 from fluvial.web.loopback import is_loopback

@@ -18,23 +18,8 @@ from fluvial.parsing.timestamps import EARLIEST, ms_from_datetime
 from fluvial.query.cells import RawPage, decoded
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.pages import AHEAD, AHEAD_WITH_LIMIT, BATCH_BYTES, BATCH_ROWS, Page
-from fluvial.query.plan import (
-    Position,
-    Query,
-    QueryError,
-    QueryTable,
-    TimeRange,
-    buckets_of,
-    limited,
-    parse_key,
-    plan,
-)
-from fluvial.query.table_reader import (
-    CqlSelect,
-    KeyRangeReader,
-    list_partitions,
-    read_ahead,
-)
+from fluvial.query.plan import Position, Query, QueryError, QueryTable, TimeRange, buckets_of, limited, parse_key, plan
+from fluvial.query.table_reader import CqlSelect, KeyRangeReader, list_partitions, read_ahead
 from fluvial.query.tables import all_series, catalogues_of, find_seen_hours, no_answer
 
 # How far back `read_latest` searches: first where the newest rows of a live series are, then further. Beyond that, it relies

@@ -9,10 +9,7 @@ from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.columnar.view_layout import EXACT, ViewLayout
 from fluvial.query.cells import decoded
 from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import (
-    CqlSelect,
-    KeyRangeReader,
-)
+from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.query.tables import describe_view, no_answer
 
 VERSION = "fluvial_version"

@@ -19,12 +19,7 @@ from fluvial.query.cells import RawPage, decoded, time_bound
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, Page
 from fluvial.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
-from fluvial.query.table_reader import (
-    PAGE_ROWS,
-    CqlSelect,
-    KeyRangeReader,
-    read_ahead,
-)
+from fluvial.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
 from fluvial.query.tables import find_seen_hours
 
 RANK = "fluvial_rank"

@@ -27,14 +27,7 @@ from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportPlan, ImportRequest, plan_import
-from fluvial.producers.files.importing import (
-    FileProgress,
-    FileSummary,
-    Importer,
-    Series,
-    SeriesCounter,
-    dry_run_file,
-)
+from fluvial.producers.files.importing import FileProgress, FileSummary, Importer, Series, SeriesCounter, dry_run_file
 from fluvial.producers.files.input_files import InputFile
 from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.files.source_files import ImportFileError, SourceFile

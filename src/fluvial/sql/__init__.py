@@ -5,13 +5,7 @@ from its plan which rows and columns of each table are needed. The `sources` of 
 """
 
 from fluvial.sql.database import Database, Options, Result, connect
-from fluvial.sql.errors import (
-    ForbiddenTableError,
-    LimitError,
-    StatementError,
-    TooMuchToReadError,
-    UnknownTableError,
-)
+from fluvial.sql.errors import ForbiddenTableError, LimitError, StatementError, TooMuchToReadError, UnknownTableError
 from fluvial.sql.sources import Permissions
 
 __all__ = [

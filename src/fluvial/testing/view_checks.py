@@ -15,9 +15,7 @@ from fluvial.columnar.view_rows import restore_rows
 from fluvial.declare.alert_rules import ALERTS_TOPIC
 from fluvial.engine.layout import EVENT
 from fluvial.plan.views.database import open_database
-from fluvial.plan.views.memory_meter import (
-    LimitExceededError,
-)
+from fluvial.plan.views.memory_meter import LimitExceededError
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.testing.cassandra import Key, RowCells, python_value

@@ -16,11 +16,7 @@ import pyarrow as pa
 from fluvial.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
 from fluvial.declare.views import SqlTable, View
 from fluvial.plan.views.database import quote_name
-from fluvial.plan.views.memory_meter import (
-    MAX_RESULT_BYTES,
-    Limits,
-    enforce_limits,
-)
+from fluvial.plan.views.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
 from fluvial.plan.views.metering import meter_query
 from fluvial.plan.views.table_schemas import origin_columns
 

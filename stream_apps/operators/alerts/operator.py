@@ -11,15 +11,7 @@ from numpy.typing import NDArray
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import EARLIEST_MS, F64, I64, Column, Doubles, Longs, Mask, Spans, is_null
 from fluvial.declare.alert_rules import AlertRule, Silence
-from fluvial.engine.layout import (
-    BY_PARTITION,
-    NO_TIME,
-    REKEYED,
-    Records,
-    Table,
-    as_records,
-    as_words,
-)
+from fluvial.engine.layout import BY_PARTITION, NO_TIME, REKEYED, Records, Table, as_records, as_words
 from fluvial.engine.open_windows import renumber
 from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregation

@@ -20,13 +20,7 @@ from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.buffer import EventBuffer
 from fluvial.stream_apps.operators.join.inputs import is_right
 from fluvial.stream_apps.operators.join.left_out import LeftOutCounter
-from fluvial.stream_apps.operators.join.matching import (
-    KEY_HASH,
-    concat_events,
-    join_events,
-    left_events,
-    right_events,
-)
+from fluvial.stream_apps.operators.join.matching import KEY_HASH, concat_events, join_events, left_events, right_events
 from fluvial.stream_apps.operators.join.pending import JoinRepairs
 from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, Operator, OperatorContext
 from fluvial.stream_apps.operators.selection import Selection

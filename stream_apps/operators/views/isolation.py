@@ -16,10 +16,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.plan.views.memory_meter import (
-    LimitExceededError,
-    Limits,
-)
+from fluvial.plan.views.memory_meter import LimitExceededError, Limits
 from fluvial.plan.views.nodes import IDENTITY, POSITION, Join, Recompute
 from fluvial.stream_apps.operators.views.changes import Failure, numbers_of, take_rows
 from fluvial.stream_apps.operators.views.regions import Regions

@@ -7,11 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.plan.views.memory_meter import (
-    DEFAULT_LIMITS,
-    LimitExceededError,
-    Limits,
-)
+from fluvial.plan.views.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
 from fluvial.plan.views.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,

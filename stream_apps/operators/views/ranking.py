@@ -8,12 +8,7 @@ import pyarrow as pa
 from fluvial.columnar.records import Mask
 from fluvial.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
 from fluvial.stream_apps.operators.views.cache import ViewResourceError
-from fluvial.stream_apps.operators.views.changes import (
-    number_repetitions,
-    numbers_of,
-    take_rows,
-    with_columns,
-)
+from fluvial.stream_apps.operators.views.changes import number_repetitions, numbers_of, take_rows, with_columns
 from fluvial.stream_apps.operators.views.hashing import mix, positions_of
 from fluvial.stream_apps.operators.views.kernels import find_nth_least
 from fluvial.stream_apps.operators.views.pairs import PairIndex

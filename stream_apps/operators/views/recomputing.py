@@ -17,18 +17,7 @@ from fluvial.plan.views.memory_meter import (
     LimitExceededError,
     Limits,
 )
-from fluvial.plan.views.nodes import (
-    ID,
-    IDENTITY,
-    IS_STALE,
-    POSITION,
-    SCOPE,
-    SIGN,
-    UNLIMITED,
-    Join,
-    Recompute,
-    Total,
-)
+from fluvial.plan.views.nodes import ID, IDENTITY, IS_STALE, POSITION, SCOPE, SIGN, UNLIMITED, Join, Recompute, Total
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,
@@ -57,12 +46,7 @@ from fluvial.stream_apps.operators.views.reach import find_affected, find_needed
 from fluvial.stream_apps.operators.views.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.operators.views.stateful import StatefulNode
 from fluvial.stream_apps.operators.views.store import KEY_COLUMNS, Store
-from fluvial.stream_apps.operators.views.workspace import (
-    MEMORY_HINT,
-    ExpressionError,
-    Workspace,
-    select_list,
-)
+from fluvial.stream_apps.operators.views.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
 
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
 READS_PER_CHANGE = 4

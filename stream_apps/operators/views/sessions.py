@@ -9,10 +9,7 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.plan.views.memory_meter import (
-    Limits,
-    enforce_limits,
-)
+from fluvial.plan.views.memory_meter import Limits, enforce_limits
 from fluvial.plan.views.metering import meter_query, meter_result
 from fluvial.stream_apps.operators.views.changes import measure_each_row
 

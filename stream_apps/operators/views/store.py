@@ -15,14 +15,7 @@ from fluvial.columnar.records import I64
 from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.operators.views.changes import (
-    ADDED,
-    consolidate,
-    keys_of,
-    measure_rows,
-    numbers_of,
-    take_rows,
-)
+from fluvial.stream_apps.operators.views.changes import ADDED, consolidate, keys_of, measure_rows, numbers_of, take_rows
 from fluvial.stream_apps.operators.views.regions import Regions
 from fluvial.stream_apps.operators.views.runs import Key, KeyRange, Page, Run, divide_keys, find_slots, merge_range
 from fluvial.stream_apps.operators.views.segments import Segment, serialize_rows

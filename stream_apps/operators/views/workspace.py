@@ -13,11 +13,7 @@ import pyarrow as pa
 
 from fluvial.columnar.view_layout import carrier_type
 from fluvial.plan.views.database import open_database
-from fluvial.plan.views.memory_meter import (
-    NO_LIMITS,
-    LimitExceededError,
-    Limits,
-)
+from fluvial.plan.views.memory_meter import NO_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.operators.views.cache import Budget, DiskCache, ViewResourceError
 from fluvial.stream_apps.operators.views.sessions import Session
 

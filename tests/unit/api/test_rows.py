@@ -17,18 +17,7 @@ import pytest
 
 from fluvial.api.app import api_app
 from fluvial.query import QueryError
-from support.api import (
-    ROWS,
-    SENSOR_MINUTE,
-    Clock,
-    FakeReader,
-    api_client,
-    asked,
-    create_api,
-    minute,
-    rfc,
-    served,
-)
+from support.api import ROWS, SENSOR_MINUTE, Clock, FakeReader, api_client, asked, create_api, minute, rfc, served
 
 
 @pytest.fixture

@@ -4,13 +4,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from fluvial.parsing.timestamps import (
-    TimeFormatError,
-    datetime_from_ms,
-    iso_millis,
-    ms_from_datetime,
-    parse_time,
-)
+from fluvial.parsing.timestamps import TimeFormatError, datetime_from_ms, iso_millis, ms_from_datetime, parse_time
 
 NOW = datetime(2026, 3, 1, 12, 30, 15, 123456, tzinfo=UTC)
 NOW_MS = NOW.replace(microsecond=123000)

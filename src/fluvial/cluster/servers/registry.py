@@ -5,14 +5,7 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
-from fluvial.cluster.security import (
-    ADMIN,
-    AUDIENCE,
-    BROKER,
-    HOST,
-    ISSUER,
-    Security,
-)
+from fluvial.cluster.security import ADMIN, AUDIENCE, BROKER, HOST, ISSUER, Security
 from fluvial.cluster.servers.base import Launch, NotReadyError, require_listening
 
 API_PATH = "/apis/ccompat/v7"

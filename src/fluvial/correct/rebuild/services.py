@@ -15,13 +15,7 @@ from fluvial.plan.views.duckdb_version import require_same_duckdb
 from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
-from fluvial.transport.deployment import (
-    APPLY_HINT,
-    DeploymentRecord,
-    Rebuild,
-    deployment_topic,
-    read_deployment,
-)
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
 from fluvial.transport.reading import LogReader
 
 # The broker answers a fetch as soon as there is a record, or else after this time.

@@ -17,10 +17,7 @@ from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import describe_tables
 from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import (
-    CqlSelect,
-    KeyRangeReader,
-)
+from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.query.tables import no_answer, stored_layouts
 from fluvial.query.view_versions import VERSION, scan_versions
 

@@ -20,13 +20,7 @@ from fluvial.correct.replay.forgetting import read_forgetting
 from fluvial.correct.replay.groups import new_drivers, partition_groups
 from fluvial.correct.replay.lookups import load_enrichment, mark_positions
 from fluvial.correct.replay.passes import LogPasses, ReadProgress
-from fluvial.correct.replay.plan import (
-    ReplayPlan,
-    ReplayRequest,
-    earliest_timestamp,
-    pipeline_and_topic,
-    plan_replay,
-)
+from fluvial.correct.replay.plan import ReplayPlan, ReplayRequest, earliest_timestamp, pipeline_and_topic, plan_replay
 from fluvial.correct.replay.ranges import WindowRange, overlapping_windows
 from fluvial.correct.replay.resuming import new_run, plan_of_run, unfinished_run
 from fluvial.correct.replay.side_tables import SideTable, create_side_table, side_name, table_exists
@@ -35,14 +29,7 @@ from fluvial.correct.replay.table_scan import scan_rows
 from fluvial.correct.replay.writing import Destination, RowCounts, RowWriter, check_table_generation, wait_for_sink
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, format_duration, no_report
 from fluvial.log.erased import erased_for
-from fluvial.log.replays import (
-    DONE,
-    PARTIAL,
-    REFUSED,
-    ReplayError,
-    ReplayRecord,
-    ReplayRecords,
-)
+from fluvial.log.replays import DONE, PARTIAL, REFUSED, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.log.sources import ArchiveSource, LogSource, TopicSource
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog

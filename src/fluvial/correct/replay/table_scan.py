@@ -17,12 +17,7 @@ from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.query import QueryError, QueryTable
 from fluvial.query.cells import RawPage, decoded
 from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import (
-    PAGE_ROWS,
-    CqlSelect,
-    KeyRangeReader,
-    read_ahead,
-)
+from fluvial.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
 from fluvial.query.tables import TOMBSTONES_HINT
 
 # A request costs the driver and the node more than the rows of a small partition. The node reads the partitions of one request

@@ -8,12 +8,7 @@ import duckdb
 from fluvial.declare.views import View
 from fluvial.plan.views.builder import measure_interval
 from fluvial.plan.views.from_clause import macro_arguments
-from fluvial.plan.views.memory_meter import (
-    MAX_VALUE_BYTES,
-    LimitExceededError,
-    Limits,
-    enforce_limits,
-)
+from fluvial.plan.views.memory_meter import MAX_VALUE_BYTES, LimitExceededError, Limits, enforce_limits
 from fluvial.plan.views.metering import find_constant_calls, meter_query
 from fluvial.plan.views.references import locate
 from fluvial.plan.views.syntax import Tree, arguments_of, fetch_value, function_of, parse_query, print_expression, walk

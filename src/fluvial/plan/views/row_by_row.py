@@ -12,15 +12,7 @@ from fluvial.plan.views.database import quote_name
 from fluvial.plan.views.names import Field, Relation
 from fluvial.plan.views.nodes import Map, Node
 from fluvial.plan.views.obstacles import NotDivisibleError, Obstacle
-from fluvial.plan.views.syntax import (
-    Tree,
-    find,
-    is_aggregate,
-    is_subquery,
-    is_window,
-    parse_query,
-    print_query,
-)
+from fluvial.plan.views.syntax import Tree, find, is_aggregate, is_subquery, is_window, parse_query, print_query
 
 
 def is_row_by_row(query: Tree) -> bool:

@@ -22,10 +22,7 @@ from fluvial.stream_apps.operators.windows.repair.baselines import (
     right_again_at,
 )
 from fluvial.stream_apps.operators.windows.repair.job import WindowJob
-from fluvial.stream_apps.operators.windows.repair.pending import (
-    blank_entries,
-    halve_entry,
-)
+from fluvial.stream_apps.operators.windows.repair.pending import blank_entries, halve_entry
 from fluvial.stream_apps.operators.windows.repair.reach import BaselineTimes, EntryReach, SeenEvents, find_reach
 from fluvial.stream_apps.operators.windows.repair.session_starts import MEMBERSHIP, SessionStarts
 from fluvial.stream_apps.repair.protocol import Correction, Outcome

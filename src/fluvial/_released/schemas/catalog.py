@@ -1,5 +1,0 @@
-"""Released import path of `fluvial.plan.graph`."""
-
-from fluvial.plan.graph import Catalog
-
-__all__ = ["Catalog"]
