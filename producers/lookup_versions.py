@@ -7,10 +7,10 @@ from dataclasses import replace
 import numpy as np
 
 from fluvial.columnar.columns import longs, repeat_text
+from fluvial.columnar.keys import as_key_text
 from fluvial.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
 from fluvial.columnar.strings import joined
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
-from fluvial.engine.keys import as_key_text
 from fluvial.plan.graph import Catalog
 from fluvial.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, pseudonym_keys

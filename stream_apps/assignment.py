@@ -8,9 +8,9 @@ from typing import Any
 
 from faust.types import TP
 
-from fluvial.engine.snapshots import Immutable
 from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.partition_state import PartitionState

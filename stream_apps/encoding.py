@@ -8,9 +8,9 @@ import numpy as np
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import ColumnSpec, DatumWriter
 from fluvial.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
+from fluvial.columnar.keys import record_keys
 from fluvial.columnar.records import Column, Spans
-from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.engine.keys import record_keys
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns, ViewChanges

@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import concat_columns, values_of
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import I64, Column, Mask, take
-from fluvial.engine.keys import key_spans
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
 from fluvial.stream_apps.repair.ranges import combine, hash_keys
 from fluvial.transport.deployment import Horizon

@@ -11,7 +11,8 @@ from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.declaration import Declaration
+from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.declare.views import Location
 from fluvial.errors import FluvialError, PipelineError, SettingsError

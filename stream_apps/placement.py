@@ -11,13 +11,12 @@ from typing import Any
 import numpy as np
 
 from fluvial.columnar.columns import read_only
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import I64, U8, Spans
 from fluvial.compiling import inlined, kernel, load_word
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.transport.partitioner import murmur2_at
 
 # The value of a checkpoint's manifest that has a `Placement`.

@@ -7,12 +7,11 @@ from typing import Any
 import numpy as np
 
 from fluvial.columnar.records import Mask
-from fluvial.engine.layout import EVENT, FILTERED
-from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.first_offsets import FirstOffsets
 from fluvial.stream_apps.left_out import add_owners, repetition_name
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
 

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Callable, Sequence
 
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.views import View
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION, HASHTAG_MINUTE, SENSOR_MINUTE

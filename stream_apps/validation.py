@@ -1,24 +1,12 @@
-"""Which records are valid: for every reader of a topic, and for one pipeline (rules R1 to R3 and R20)."""
+"""Which records are valid for every reader of a topic (rules R1 to R3 and R20)."""
 
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.records import (
-    EARLIEST_MS,
-    I64,
-    Doubles,
-    EventColumns,
-    Mask,
-    RecordColumns,
-    RowError,
-    is_null,
-    take_columns,
-)
-from fluvial.engine.layout import EVENT, KEYED_TICK, PARTITION_TICK
-from fluvial.engine.windows import StageBatch
-from fluvial.plan.planned import PlannedPipeline
+from fluvial.columnar.records import EARLIEST_MS, I64, EventColumns, Mask, RecordColumns, RowError
 from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch, take_batch
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
 
 AHEAD_OF_TIME = "AheadOfTime"
@@ -81,39 +69,3 @@ def validate_records(
         batch = take_batch(batch, np.flatnonzero(is_valid))
     first_errors = {error.row: error for error in reversed(errors)}
     return batch, [first_errors[row] for row in sorted(first_errors)]
-
-
-def reject_invalid_events(pipeline: PlannedPipeline, batch: StageBatch) -> tuple[StageBatch, list[Rejection]]:
-    """Return a batch without the events that lack a field of the pipeline or have NaN in it, and these events."""
-    columns = batch.events.columns
-    is_unchecked = batch.kind == EVENT
-    values = () if pipeline.value is None else (pipeline.value,)
-    problems = [(is_null(columns[name]), "MissingField", f"field {name} is null") for name in (*pipeline.key, *values)]
-    problems += [
-        (~np.isfinite(column.values), "NotFinite", f"field {name} is NaN or infinite")
-        for name in pipeline.finite_fields
-        if isinstance(column := columns[name], Doubles)
-    ]
-    rejections = []
-    for has_problem, error_type, message in problems:
-        rows = np.flatnonzero(has_problem & is_unchecked)
-        if len(rows):
-            rejections.append(Rejection(pipeline.name, batch.offset[rows], error_type, message))
-            is_unchecked[rows] = False
-    if rejections:
-        batch = take_batch(batch, np.flatnonzero(is_unchecked | (batch.kind != EVENT)))
-    return batch, rejections
-
-
-def take_batch(batch: StageBatch, rows: I64) -> StageBatch:
-    """Return the given rows of a batch."""
-    columns = take_columns(batch.events.columns, rows)
-    return replace(
-        batch,
-        kind=batch.kind[rows],
-        offset=batch.offset[rows],
-        tick=batch.tick[rows],
-        record_key=batch.record_key.take(rows),
-        upstream=batch.upstream[rows],
-        events=EventColumns(columns, batch.events.ok[rows], ()),
-    )

@@ -9,10 +9,10 @@ import pyarrow.compute as pc
 
 from fluvial.avro.encoder import Encoder
 from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.keys import record_keys
 from fluvial.columnar.records import I64, Mask, Spans, take_columns
 from fluvial.columnar.view_layout import ROW_ID, SHARD, ViewLayout
 from fluvial.columnar.view_rows import cells_to_fields, fields_to_cells, store_rows
-from fluvial.engine.keys import record_keys
 from fluvial.plan.views.nodes import ID, SIGN
 from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import TopicColumns, ViewChanges

@@ -22,24 +22,24 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
-from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.windows import Tumbling
 from fluvial.engine.accumulators import Accumulators
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.layout import CLOSE, ROW, STEP
 from fluvial.engine.session_windows import SessionWindows
-from fluvial.engine.snapshots import arrays_of, blocks_of
 from fluvial.engine.tape import Tape
 from fluvial.errors import SchemaError
 from fluvial.plan.graph import Catalog
+from fluvial.plan.pipeline_steps import JoinStep
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
-from fluvial.plan.steps import JoinStep
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.format import block_hashes
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of, blocks_of
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.copy.repartition import copy_events
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.join.matching import join_events, left_events, right_events
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.placement import Partitioning, key_fields

@@ -20,7 +20,6 @@ from fluvial.avro.schema import RegistryUnavailableError
 from fluvial.columnar.records import Longs, RecordColumns
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.plan.steps import Step
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission
@@ -30,6 +29,7 @@ from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEn
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.gap_hint import GapAdvisor
 from fluvial.stream_apps.hand_over import HandOver, PartitionDroppedError
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries

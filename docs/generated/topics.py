@@ -7,8 +7,8 @@ from typing import Any
 
 from fluvial.avro.schema import SCHEMA_DIR, load_schema
 from fluvial.declare.alert_rules import AlertRule, Silence
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import format_duration
-from fluvial.declare.pipelines import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE

@@ -18,8 +18,8 @@ import pyarrow.compute as pc
 from fluvial.avro.encoder import Encoder
 from fluvial.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
 from fluvial.columnar.columns import concat_spans, repeat_text, spans_from_strings
+from fluvial.columnar.keys import as_key_text
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
-from fluvial.engine.keys import as_key_text
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells

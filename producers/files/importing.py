@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.arrow_columns import spans_to_arrow
+from fluvial.columnar.keys import as_key_text
 from fluvial.columnar.records import Column, Doubles, Longs, Spans, take
-from fluvial.engine.keys import as_key_text
 from fluvial.producers.files.checks import DataCheck
 from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter

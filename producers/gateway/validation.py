@@ -25,8 +25,8 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
 from fluvial.avro.sql_types import RECORD_TIME
 from fluvial.avro.tables import TableRules
+from fluvial.columnar.keys import as_key_text
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Doubles, Longs, Mask, RecordColumns, Spans, take_columns
-from fluvial.engine.keys import as_key_text
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.privacy import (

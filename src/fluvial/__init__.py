@@ -43,7 +43,8 @@ _EXPORTS = {
     "fluvial.declare.functions": ("Computed", "Events"),
     "fluvial.declare.joins": ("Join",),
     "fluvial.declare.lookups": ("Lookup",),
-    "fluvial.declare.pipelines": ("Declaration", "Pipeline", "Rekey"),
+    "fluvial.declare.declaration": ("Declaration",),
+    "fluvial.declare.pipelines": ("Pipeline", "Rekey"),
     "fluvial.declare.tables": ("Table",),
     "fluvial.declare.topics": ("Topic",),
     "fluvial.declare.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
@@ -120,11 +121,12 @@ if TYPE_CHECKING:
     )
     from fluvial.client import AsyncClient, Client
     from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
+    from fluvial.declare.declaration import Declaration
     from fluvial.declare.external import External
     from fluvial.declare.functions import Computed, Events
     from fluvial.declare.joins import Join
     from fluvial.declare.lookups import Lookup
-    from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
+    from fluvial.declare.pipelines import Pipeline, Rekey
     from fluvial.declare.tables import Table
     from fluvial.declare.topics import Topic
     from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling

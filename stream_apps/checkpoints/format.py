@@ -17,10 +17,10 @@ import cramjam
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.engine.hashing import hash_blocks
-from fluvial.engine.layout import mapped
-from fluvial.engine.snapshots import Blocks
+from fluvial.columnar.hashing import hash_blocks
+from fluvial.columnar.record_arrays import mapped
 from fluvial.errors import CheckpointError
+from fluvial.stream_apps.checkpoints.snapshots import Blocks
 
 FORMAT = 2
 _MAGIC = b"FLCP"

@@ -24,9 +24,9 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 
-from fluvial.engine.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.format import pack_block, unpack_block
 from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 
 # The array of a component that lists its segments, as JSON.

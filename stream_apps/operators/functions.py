@@ -9,13 +9,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import concat_spans, spans_from_strings
+from fluvial.columnar.hashing import Interner
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.declare.functions import EventFunction
-from fluvial.engine.hashing import Interner
-from fluvial.engine.layout import EVENT, FILTERED
-from fluvial.engine.windows import StageBatch
 from fluvial.errors import PipelineError
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.operators.lookup.enrichment import filter_unmatched, with_lookup_fields
 
 # numpy's strings all take as much room as the longest one: with long ones, fewer events are handled at a time.

@@ -26,14 +26,15 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns, Spans
 from fluvial.diagnostics.metrics import MetricSpec
-from fluvial.engine.flush import Flush
-from fluvial.engine.snapshots import SnapshotBuffer, State
-from fluvial.engine.windows import Aggregated, StageBatch
-from fluvial.plan.fingerprints import Fingerprint
+from fluvial.engine.windows import Aggregated
+from fluvial.plan.digests import Fingerprint
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
+from fluvial.stream_apps.operators.batch import StageBatch
+from fluvial.stream_apps.operators.flush import Flush
 from fluvial.stream_apps.validation import Rejection
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord
@@ -202,9 +203,9 @@ class Operator(ABC):
         """Update the state with ``flow.batch``, and add what is to be published to ``flow.output``.
 
         The batch has each valid record once, in the order of offsets; it may be empty. An event that was sent twice is two
-        records. Only those whose ``kind`` is `fluvial.engine.layout.EVENT` have values in ``events``, the others are ticks or
-        filtered. Other operators get the same arrays, so do not change them. Report events that are invalid for this operator
-        in ``flow.rejections``: they become dead letters.
+        records. Only those whose ``kind`` is `fluvial.stream_apps.operators.batch.EVENT` have values in ``events``, the others
+        are ticks or filtered. Other operators get the same arrays, so do not change them. Report events that are invalid for
+        this operator in ``flow.rejections``: they become dead letters.
         """
 
     def split(self, flow: Flow) -> Iterator[Flow]:

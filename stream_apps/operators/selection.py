@@ -4,15 +4,14 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.records import I64, U8, EventColumns, RecordColumns, RowError
+from fluvial.columnar.records import I64, U8, Doubles, EventColumns, RecordColumns, RowError, is_null
 from fluvial.compiling import kernel
-from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
-from fluvial.engine.windows import StageBatch
+from fluvial.plan.pipeline_steps import CopyStep
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
-from fluvial.plan.steps import CopyStep
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, PARTITION_TICK, StageBatch, take_batch
 from fluvial.stream_apps.operators.functions import apply_functions
-from fluvial.stream_apps.validation import Rejection, reject_invalid_events, validate_records
+from fluvial.stream_apps.validation import Rejection, validate_records
 from fluvial.transport.record_batches import GENERATION_HEADER, null_value_longs
 
 
@@ -95,3 +94,25 @@ def _mark_repeated(origin: I64, newest: I64, kind: U8) -> None:
             newest[partition, 0], newest[partition, 1] = offset, index
         else:
             kind[i] = FILTERED
+
+
+def reject_invalid_events(pipeline: PlannedPipeline, batch: StageBatch) -> tuple[StageBatch, list[Rejection]]:
+    """Return a batch without the events that lack a field of the pipeline or have NaN in it, and these events."""
+    columns = batch.events.columns
+    is_unchecked = batch.kind == EVENT
+    values = () if pipeline.value is None else (pipeline.value,)
+    problems = [(is_null(columns[name]), "MissingField", f"field {name} is null") for name in (*pipeline.key, *values)]
+    problems += [
+        (~np.isfinite(column.values), "NotFinite", f"field {name} is NaN or infinite")
+        for name in pipeline.finite_fields
+        if isinstance(column := columns[name], Doubles)
+    ]
+    rejections = []
+    for has_problem, error_type, message in problems:
+        rows = np.flatnonzero(has_problem & is_unchecked)
+        if len(rows):
+            rejections.append(Rejection(pipeline.name, batch.offset[rows], error_type, message))
+            is_unchecked[rows] = False
+    if rejections:
+        batch = take_batch(batch, np.flatnonzero(is_unchecked | (batch.kind != EVENT)))
+    return batch, rejections

@@ -6,14 +6,13 @@ from dataclasses import dataclass
 import numpy as np
 
 from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.keys import record_keys
 from fluvial.columnar.records import I64, Column, Mask, take
-from fluvial.engine.keys import record_keys
-from fluvial.engine.windows import StageBatch
 from fluvial.log.versions import version_of
+from fluvial.plan.pipeline_steps import reader_of
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
-from fluvial.plan.steps import reader_of
 from fluvial.stream_apps.encoding import (
     EncodedColumns,
     EncodedRecords,
@@ -22,10 +21,10 @@ from fluvial.stream_apps.encoding import (
     encode_with_blanks,
 )
 from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
+from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.operators.copy.repartition import copy_events, copy_previews, rows_as_events
 from fluvial.stream_apps.repair.protocol import Correction, EventCorrection
 from fluvial.stream_apps.repair.versions import RETRACTION
-from fluvial.stream_apps.validation import take_batch
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import ProducerRecord
 

@@ -10,10 +10,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
-from fluvial.engine.layout import Table, fields
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
-from fluvial.engine.windows import StageBatch
+from fluvial.engine.layout import fields
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.repair.ranges import ENDLESS, pairs
 
 # The offsets from `begin` up to `end` have events from the time `first` through `last`.

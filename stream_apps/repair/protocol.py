@@ -17,10 +17,10 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
 from fluvial.aggregates.named import state_column
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import Column
-from fluvial.engine.layout import Table
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.repair.index import TimeIndex
 from fluvial.stream_apps.repair.slices import Requests, Surroundings
 

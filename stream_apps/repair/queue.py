@@ -7,10 +7,17 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, RecordColumns
-from fluvial.engine.layout import Table
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.checkpoints.snapshots import (
+    SnapshotBuffer,
+    State,
+    load_table,
+    part_of,
+    store_table,
+    with_prefix,
+)
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.repair.index import TimeIndex, slices_of
 from fluvial.stream_apps.repair.protocol import Job, Outcome, Repairs
 

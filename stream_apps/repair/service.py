@@ -8,9 +8,9 @@ from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import before_offset
 from fluvial.diagnostics import failpoints
-from fluvial.engine.layout import Table
 from fluvial.errors import FluvialError, PublishError
 from fluvial.parsing.timestamps import readable_utc
 from fluvial.plan.planned import PlannedPipeline

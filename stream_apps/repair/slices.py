@@ -9,12 +9,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Mask, RecordColumns
-from fluvial.engine.layout import Table
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.repair.index import BLANK, TimeIndex, slices_of
 from fluvial.stream_apps.repair.ranges import ENDLESS, TimeRanges, find
-from fluvial.stream_apps.validation import take_batch
 from fluvial.transport.erased import select_records
 
 if TYPE_CHECKING:

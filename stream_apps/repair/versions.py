@@ -4,12 +4,12 @@ from dataclasses import replace
 
 import numpy as np
 
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import I64, Longs, Mask
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT, FILTERED, fields
-from fluvial.engine.windows import StageBatch
+from fluvial.engine.layout import fields
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find, hash_keys
 
 # The `upstream_index` of a record that only withdraws the earlier versions of its row.

@@ -20,10 +20,10 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.columnar.columns import doubles, longs, repeat_text
+from fluvial.columnar.keys import as_key_text, record_keys
 from fluvial.columnar.records import I64, Column, Spans, take
 from fluvial.columnar.strings import joined
 from fluvial.correct.replay.arrow_rows import result_table
-from fluvial.engine.keys import as_key_text, record_keys
 from fluvial.plan.graph import Catalog
 from fluvial.producers.simulation import random_generator
 from fluvial.producers.ticks import partition_tick

@@ -27,13 +27,13 @@ from fluvial.avro.registry import Registry
 from fluvial.cluster import ClusterSpec, LocalCluster
 from fluvial.columnar.columns import doubles, longs, repeat_text
 from fluvial.columnar.records import I64, Column, EventColumns, Spans
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.pipelines import Declaration
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.stream_apps.stage import PartitionStage

@@ -12,13 +12,13 @@ from bench import Result
 from view_workloads import CHUNK, WORKLOADS, Log, require_equal, sum_hashes
 
 from fluvial.columnar.records import RecordColumns
-from fluvial.declare.pipelines import Declaration
-from fluvial.engine.flush import Flush, FlushReason
+from fluvial.declare.declaration import Declaration
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.plan.views.nodes import SIGN
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.encoding import EncodedRecords, encode_output
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.operators.views.workspace import open_workspace
 from fluvial.stream_apps.stage import PartitionStage

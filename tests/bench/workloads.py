@@ -5,8 +5,9 @@ from pathlib import Path
 from typing import Literal
 
 from fluvial.aggregates import Count, Increase, Last, Max, Mean, Min, Quantile, StdDev, TimeWeightedMean
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Computed, Declaration
+from fluvial.declare.pipelines import Computed
 from fluvial.declare.windows import Hopping, Session
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.shipped import SENSOR_MINUTE

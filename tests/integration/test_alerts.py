@@ -18,7 +18,7 @@ from confluent_kafka.admin import AdminClient
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
 from fluvial.cassandra import connected
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.settings import Settings
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.connection import librdkafka_config
@@ -40,7 +40,7 @@ DECLARATION_TEMPLATE = """
 from dataclasses import replace
 from pathlib import Path
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 
 NAME = {name!r}

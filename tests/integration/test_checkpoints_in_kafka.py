@@ -8,9 +8,9 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from fluvial.diagnostics import failpoints
-from fluvial.engine.snapshots import arrays_of
 from fluvial.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StateId, read_topic
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.connection import librdkafka_config

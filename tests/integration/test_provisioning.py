@@ -13,8 +13,9 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import UnknownSchemaError
 from fluvial.cassandra import connected
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Tumbling
 from fluvial.errors import SchemaError

@@ -43,7 +43,7 @@ PROVENANCE = {"generation", "source_partition", "source_offset", "writetime"}
 DECLARATION = """
 from dataclasses import replace
 from pathlib import Path
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.tables import Table
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 

@@ -6,9 +6,9 @@ from typing import Any
 from hypothesis import strategies as st
 
 from fluvial.declare.alert_rules import AlertRule, Condition, RateOfChange, Threshold, ZScore
-from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.gate import OutputGate
 from fluvial.stream_apps.operators.alerts.operator import AlertOperator
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput

@@ -19,7 +19,8 @@ from fluvial.correct.replay.plan import ReplayRequest
 from fluvial.correct.replay.run import ReplayRun
 from fluvial.dead_letters.inspection import records_of
 from fluvial.dead_letters.letters import RecordId, StoredDeadLetter
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.declaration import Declaration
+from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Session
 from fluvial.plan.graph import DEAD_LETTER, Catalog

@@ -7,9 +7,10 @@ import numpy as np
 
 from fluvial.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
 from fluvial.engine import layout as k
-from fluvial.engine.snapshots import arrays_of
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.windows import Aggregation
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.verify.oracle.oracle import Record
 

@@ -6,8 +6,8 @@ import numpy as np
 
 from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.columnar.records import EventColumns
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.plans import plan_topics
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit

@@ -16,8 +16,8 @@ import cbor2
 import numpy as np
 import pytest
 
-from fluvial.engine.snapshots import Immutable
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
 from fluvial.stream_apps.operators.views import segments
 from fluvial.stream_apps.operators.views.marks import ErasureMark

@@ -10,10 +10,10 @@ import pytest
 
 from fluvial import Declaration, testing
 from fluvial.columnar.records import RecordColumns
-from fluvial.engine.flush import Flush, FlushReason
-from fluvial.engine.snapshots import arrays_of
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.encoding import encode_output
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.corrections import CorrectionEncoder
 from fluvial.stream_apps.repair.offline import answer_requests

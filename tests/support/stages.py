@@ -11,9 +11,9 @@ This processes three events, and the others after a restart from the checkpoint:
 """
 
 from fluvial.columnar.records import RecordColumns
-from fluvial.declare.pipelines import Declaration
-from fluvial.engine.snapshots import arrays_of
+from fluvial.declare.declaration import Declaration
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.encoding import EncodedColumns, encode_output
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.stage import PartitionStage

@@ -1,8 +1,9 @@
 """Released import path of `fluvial.declare.pipelines`."""
 
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
 from fluvial.declare.functions import Computed, Events
-from fluvial.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Declaration, Pipeline, Rekey
+from fluvial.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Pipeline, Rekey
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping, Session, Tumbling, Window
 

@@ -21,7 +21,8 @@ from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.columnar.columns import longs, spans_from_strings
 from fluvial.columnar.records import Column, Spans
 from fluvial.columnar.strings import joined
-from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, AlertRule, Silence, ZScore
+from fluvial.declare.alert_rules import AlertRule, Silence, ZScore
+from fluvial.declare.alerts import ALERT, ALERTS_TOPIC, WITHDRAWN
 from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime, readable_utc
@@ -31,7 +32,6 @@ from fluvial.query import QueryTable, TimeRange, describe_table, parse_key, plan
 from fluvial.query.tables import all_series
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
-from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
 from fluvial.stream_apps.operators.alerts.state import series_key
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.publisher import ProducerRecord, Publisher

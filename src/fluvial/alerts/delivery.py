@@ -22,7 +22,7 @@ from typing import Any, Protocol
 import httpx
 
 from fluvial.avro.schema import DatumReader, load_schema
-from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC, SUPPRESSED
+from fluvial.declare.alerts import ALERT, ALERTS_TOPIC, SUPPRESSED
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import FluvialError, SettingsError

@@ -13,7 +13,8 @@ import pyarrow.compute as pc
 
 from fluvial.alerts.stored import TABLE
 from fluvial.cassandra import close, connect
-from fluvial.declare.alert_rules import ALERTS_TOPIC, AlertRule
+from fluvial.declare.alert_rules import AlertRule
+from fluvial.declare.alerts import ALERTS_TOPIC, WITHDRAWN
 from fluvial.declare.durations import DAY_MS
 from fluvial.engine.layout import NO_TIME
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
@@ -23,7 +24,6 @@ from fluvial.query.plan import MAX_READS
 from fluvial.query.tables import all_series
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import StoredRows
-from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
 from fluvial.stream_apps.operators.alerts.state import ALERT_ROW, AlertRows
 from fluvial.transport.groups import GroupProgress, Patience
 

@@ -1,4 +1,4 @@
-"""Archives in storage that is reached over HTTP: object stores (`fluvial.archive.cloud`) and HDFS (`fluvial.archive.webhdfs`).
+"""Archives in storage that is reached over HTTP: object stores (`cloud`) and HDFS (`webhdfs`).
 
 It has no locks, but can refuse to replace a file. The name of a file is therefore the offset where it continues the archive, so
 that of two archivers only one can write the next file: ``topic=T/partition=N/log_date=D/<follows>.parquet``. Its offsets and

@@ -101,8 +101,7 @@ def audit(
     """
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.verify.audit.auditor import Auditor
-    from fluvial.verify.audit.log import RowAuditOptions, RowSelection
-    from fluvial.verify.oracle.recompute import WindowStarts
+    from fluvial.verify.audit.options import RowAuditOptions, RowSelection, WindowStarts
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
     given = [name for name, value in only.items() if value is not None] + ["--replicas"] * replicas

@@ -13,10 +13,6 @@ from fluvial.declare.durations import HOUR_MS, Duration, convert_durations
 from fluvial.errors import PipelineError
 from fluvial.parsing.arguments import CheckedArguments, invalid_argument, require_type
 
-ALERTS_TOPIC = "fluvial.alerts"
-ALERT = "fluvial.Alert"
-# The state of an alert of a view that is only kept in the history.
-SUPPRESSED = "suppressed"
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_DAYS = 366

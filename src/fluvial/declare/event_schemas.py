@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from fluvial.avro.schema import parse_type
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.errors import SchemaError
 
 

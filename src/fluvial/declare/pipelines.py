@@ -5,13 +5,11 @@ What depends on schemas or on other declarations is decided by `fluvial.plan.pla
 
 from collections.abc import Mapping, Sequence
 from dataclasses import InitVar, dataclass, field, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from fluvial.aggregates import Aggregate, OrderedAggregate, Top
 from fluvial.aggregates.base import SketchAggregate
 from fluvial.aggregates.named import NamedAggregates, expand_short_form
-from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import DEFAULT_TRUE, NO_EFFECT_ON_STATE, DefaultInt, DefaultStr, DefaultTuple, is_default
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, convert_durations
 from fluvial.declare.functions import FIELD_NAME, Computed, EventFunction
@@ -19,10 +17,9 @@ from fluvial.declare.joins import Join
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
 from fluvial.declare.topics import Names, Topic, field_names
-from fluvial.declare.views import SqlTable, View
 from fluvial.declare.windows import Window
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, invalid_argument, require_type
+from fluvial.parsing.arguments import CheckedArguments, as_tuple_of, invalid_argument, require_type
 
 # Identifies rekeyed records only by their origin: (upstream_partition, upstream_offset, upstream_index).
 UPSTREAM_IDENTITY = ("upstream_offset",)
@@ -296,7 +293,7 @@ class Pipeline(metaclass=CheckedArguments):
         for names in ("key", "identity"):
             self._set(names, field_names(getattr(self, names), f"{what}: {names}"))
         for items, kind in (("upstream", Rekey), ("computed", Computed), ("join", Lookup)):
-            self._set(items, _tuple_of(getattr(self, items), kind, f"{what}: {items}"))
+            self._set(items, as_tuple_of(getattr(self, items), kind, f"{what}: {items}"))
         if isinstance(self.table, str):
             self._set("table", derive_table(name, self.key, self.window))
         elif isinstance(self.table, DerivedTable):  # `dataclasses.replace` may have changed key or window
@@ -447,80 +444,6 @@ class Pipeline(metaclass=CheckedArguments):
         raise PipelineError(f"pipeline {self.name}: {problem}", hint="correct its declaration")
 
 
-@dataclass(frozen=True, slots=True)
-class Declaration(metaclass=CheckedArguments):
-    """The declarations of one module.
-
-    Attributes:
-        pipelines: its pipelines. Those that they read are included automatically.
-        schema_dir: the directory of its Avro and CQL files.
-        alerts: its alert rules, which can refer to any pipeline of the deployment.
-        schemas: Avro schemas of events as dicts, instead of files.
-        lookups: lookups that no pipeline joins, such as those for SQL. The others are included automatically.
-        tables: tables that are declared in SQL; see `from_sql`.
-        views: materialized views, likewise.
-    """
-
-    pipelines: tuple[Pipeline, ...] = ()
-    schema_dir: Path = Path(__file__).parents[1] / "schemas"
-    alerts: tuple[AlertRule, ...] = ()
-    schemas: tuple[Mapping[str, Any], ...] = field(default=(), kw_only=True, repr=False, hash=False)
-    lookups: tuple[Lookup, ...] = field(default=(), kw_only=True, repr=False)
-    tables: tuple[SqlTable, ...] = field(default=(), kw_only=True, repr=False)
-    views: tuple[View, ...] = field(default=(), kw_only=True, repr=False)
-
-    if TYPE_CHECKING:
-
-        def __init__(
-            self,
-            pipelines: Pipeline | Sequence[Pipeline] = (),
-            schema_dir: Path | str = ...,
-            alerts: AlertRule | Sequence[AlertRule] = (),
-            *,
-            schemas: Mapping[str, Any] | Sequence[Mapping[str, Any]] = (),
-            lookups: Lookup | Sequence[Lookup] = (),
-            tables: Sequence[SqlTable] = (),
-            views: Sequence[View] = (),
-        ) -> None: ...
-
-    def __post_init__(self) -> None:
-        """Check the types.
-
-        Raises:
-            PipelineError: one is wrong.
-        """
-        object.__setattr__(self, "pipelines", _tuple_of(self.pipelines, Pipeline, "Declaration: pipelines"))
-        object.__setattr__(self, "alerts", _tuple_of(self.alerts, AlertRule, "Declaration: alerts"))
-        object.__setattr__(self, "schemas", _tuple_of(self.schemas, dict, "Declaration: schemas"))
-        object.__setattr__(self, "lookups", _tuple_of(self.lookups, Lookup, "Declaration: lookups"))
-        if not isinstance(self.schema_dir, str | Path):
-            raise PipelineError(
-                f"Declaration: schema_dir is a {type(self.schema_dir).__name__}, not a directory",
-                hint="put all pipelines into one tuple: Declaration((FIRST, SECOND), schema_dir=Path(__file__).parent)",
-            )
-        object.__setattr__(self, "schema_dir", Path(self.schema_dir))
-        object.__setattr__(self, "tables", _tuple_of(self.tables, SqlTable, "Declaration: tables"))
-        object.__setattr__(self, "views", _tuple_of(self.views, View, "Declaration: views"))
-
-    @classmethod
-    def from_sql(cls, text: str, file: str = "<sql>") -> "Declaration":
-        """Return the tables and materialized views that a SQL text declares. Errors call the text ``file``.
-
-        Views may read the tables of other declarations, so their queries are checked when all are planned together.
-
-        Raises:
-            PipelineError: a statement is invalid. The message has its line and column.
-        """
-        from fluvial.declare.sql.statements import read_statements  # loads DuckDB, which pipelines do without
-
-        if not isinstance(text, str) or (text.endswith(".sql") and len(text.split()) == 1):
-            raise PipelineError(
-                f"Declaration.from_sql needs statements, not {text!r:.80}", hint='use Path("views.sql").read_text()'
-            )
-        tables, views = read_statements(text, file)
-        return cls(tables=tables, views=views)
-
-
 def topic_of(origin: Topic | Pipeline | Join) -> str:
     """Return the topic that has the events of a source. A join only gets one from the planner; until then it has a name."""
     return origin.result_topic if isinstance(origin, Pipeline) else origin.name
@@ -565,12 +488,3 @@ def _aggregates_of(declared: Any, what: str) -> NamedAggregates | tuple[str, ...
         if not isinstance(aggregate, Aggregate):
             raise PipelineError(f"{what}: aggregate {name} is {aggregate!r}", hint=f"use an Aggregate, {example}")
     return NamedAggregates(declared)
-
-
-def _tuple_of(items: Any, kind: type, what: str) -> tuple[Any, ...]:
-    """Return one declaration or several as a tuple."""
-    declared = tuple(items) if isinstance(items, list | tuple) else (items,)
-    for item in declared:
-        if not isinstance(item, kind):
-            raise PipelineError(f"{what} contains a {type(item).__name__}", hint=f"use only {kind.__name__} there")
-    return declared

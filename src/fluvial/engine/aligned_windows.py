@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table, as_records, mapped
 from fluvial.columnar.records import I64
 from fluvial.engine.accumulators.base import Extent, Inputs
 from fluvial.engine.fold import WindowArrays, emit_early, fold, rebuild_table
@@ -20,10 +21,7 @@ from fluvial.engine.layout import (
     WINDOWS,
     Output,
     Records,
-    Table,
-    as_records,
     enlarged,
-    mapped,
     no_places,
     power_of_two,
 )
@@ -39,9 +37,9 @@ from fluvial.engine.open_windows import (
 from fluvial.engine.regions import OWNERS_PER_BLOCK, new_arena, new_free_lists, places_in_use
 from fluvial.engine.rows import Rows
 from fluvial.engine.sets import place_sets, take_sets
-from fluvial.engine.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
 
 FEWEST_WINDOWS, FEWEST_ENDS = 256, 64
 

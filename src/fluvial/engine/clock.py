@@ -5,7 +5,8 @@ fields that they use (`layout`).
 """
 
 from fluvial.compiling import inlined
-from fluvial.engine.layout import KEYED_TICK, PARTITION_TICK, REKEYED, UNKNOWN
+from fluvial.engine.layout import REKEYED, UNKNOWN
+from fluvial.stream_apps.operators.batch import KEYED_TICK, PARTITION_TICK
 
 
 @inlined

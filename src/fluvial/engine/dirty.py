@@ -6,8 +6,9 @@ Marks only decide when a row is published, never its values, so no checkpoint ha
 
 import numpy as np
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
-from fluvial.engine.layout import Table, grown
+from fluvial.engine.layout import grown
 
 _MARK = np.dtype([("published_revision", "<i8"), ("dirty_since", "<f8")])
 # Less than any offset, and than the −1 that stands for none.

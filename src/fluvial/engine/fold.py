@@ -11,25 +11,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fluvial.columnar.hashing import CACHED_KEYS, mix
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel, non_negative, prefetch
 from fluvial.engine.clock import append
 from fluvial.engine.grid import end_of, last_start
-from fluvial.engine.hashing import mix
-from fluvial.engine.layout import (
-    ADD,
-    ARENA,
-    BY_KEY,
-    CACHED_KEYS,
-    DUE,
-    ENDS,
-    NO_TIME,
-    NOTHING,
-    ROWS,
-    SKIP,
-    WINDOWS,
-    Table,
-)
+from fluvial.engine.layout import ADD, ARENA, BY_KEY, DUE, ENDS, NO_TIME, NOTHING, ROWS, SKIP, WINDOWS
 from fluvial.engine.loop import ADVANCE, count_late, main_loop
 from fluvial.engine.regions import free_region
 from fluvial.engine.sets import is_repeated, open_identities, places_needed, prefetch_identity

@@ -10,26 +10,21 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.hashing import CACHED_KEYS, mix
+from fluvial.columnar.record_arrays import Table, as_records, as_words
 from fluvial.columnar.records import I64, Column, take
 from fluvial.compiling import inlined, kernel, non_negative, prefetch
 from fluvial.engine.accumulators.base import Extent
 from fluvial.engine.clock import advance
-from fluvial.engine.hashing import mix
 from fluvial.engine.layout import (
     ADD,
     AHEAD_STEPS,
-    CACHED_KEYS,
     CLOSE,
-    EVENT,
     FEWEST_KEYS,
-    FILTERED,
     NO_TIME,
     ROW,
     STEP,
     Records,
-    Table,
-    as_records,
-    as_words,
     fields,
     grown,
     no_places,
@@ -38,9 +33,10 @@ from fluvial.engine.layout import (
 )
 from fluvial.engine.open_windows import OpenWindows, new_clocks
 from fluvial.engine.rows import Late, Rows
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 
 # `published`: the rows of all events before this offset are published. `changed`: how many keys the batch has changed.
 LATEST_STATE = fields(

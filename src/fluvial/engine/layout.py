@@ -4,20 +4,16 @@ Every array holds 64-bit words, so that a checkpoint stores it as a table of pla
 (`snapshots.store_table`).
 """
 
-import contextlib
-import mmap
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import numpy as np
-from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, U8
 
 # Earlier than any event: the time of a key or partition without events.
 NO_TIME = -(1 << 62)
-# Kinds of records; `FILTERED` are events that the pipeline's `where` drops.
-EVENT, PARTITION_TICK, KEYED_TICK, FILTERED = 0, 1, 2, 3
 # What closes windows: the time of the key, of the partition, or of all partitions upstream of a rekeyed topic.
 BY_KEY, BY_PARTITION, REKEYED = 0, 1, 2
 # Why `fold` stopped: what is full.
@@ -77,18 +73,6 @@ ADD, EMIT, CLOSE, SKIP = range(4)
 AHEAD_STEPS = 16
 LATE = fields("record late_by closed_through")
 
-Table = NDArray[Any]
-
-
-def as_words(table: Table) -> NDArray[Any]:
-    """Return an array of records as a table of numbers, one column for each field (a view)."""
-    return table.view(np.int64).reshape(len(table), table.dtype.itemsize // 8)
-
-
-def as_records(words: NDArray[Any], kind: np.dtype[Any]) -> Table:
-    """Return a table of numbers as an array of records (a view if it is contiguous)."""
-    return np.ascontiguousarray(words).view(kind).reshape(len(words))
-
 
 class Config(NamedTuple):
     """What a pipeline declares, times in milliseconds. The first five fields are those of `declare.windows.Grid`."""
@@ -139,34 +123,12 @@ class Output(NamedTuple):
     late: Table
 
 
-class Names(NamedTuple):
-    """Byte strings end to end; number i is ``text[at[i]:at[i + 1]]``."""
-
-    text: U8
-    at: I64
-
-
 FEWEST_KEYS = 256
-# The state of this many keys stays in the processor's cache, so prefetching would only cost time.
-CACHED_KEYS = 1_024
 
 
 def power_of_two(n: int) -> int:
     """Return the least power of two that is not less than n."""
     return 1 << (n - 1).bit_length()
-
-
-def mapped(n: int, kind: np.dtype[Any]) -> Table:
-    """Return n zeroed rows that take no memory until they are used, and none after they are deleted.
-
-    The C library would keep freed arrays of up to 32 MB, for each thread.
-    """
-    if n * kind.itemsize < 1 << 20:
-        return np.zeros(n, kind)
-    memory = mmap.mmap(-1, n * kind.itemsize, mmap.MAP_PRIVATE)
-    with contextlib.suppress(OSError, AttributeError):  # not every system has huge pages
-        memory.madvise(mmap.MADV_HUGEPAGE)
-    return np.frombuffer(memory, kind)
 
 
 def new_keys(n: int) -> Table:

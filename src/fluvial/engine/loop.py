@@ -4,7 +4,8 @@ import numpy as np
 
 from fluvial.compiling import inlined, internal, non_negative
 from fluvial.engine.clock import advance, link_sibling, see, unlink
-from fluvial.engine.layout import BY_KEY, EVENT, FILTERED, FOREVER, KEYED_TICK, NO_TIME, NOTHING, ROWS
+from fluvial.engine.layout import BY_KEY, FOREVER, NO_TIME, NOTHING, ROWS
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, KEYED_TICK
 
 # An event has been aggregated, and advances the time of its key.
 ADVANCE = -1

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Column
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.accumulators.base import Extent, Inputs
@@ -14,7 +15,6 @@ from fluvial.engine.accumulators.ordered import Readings
 from fluvial.engine.layout import (
     BY_KEY,
     BY_PARTITION,
-    EVENT,
     FEWEST_KEYS,
     FOREVER,
     LATE,
@@ -27,15 +27,22 @@ from fluvial.engine.layout import (
     Config,
     Output,
     Records,
-    Table,
     grown,
     new_keys,
     no_places,
     restored,
 )
 from fluvial.engine.rows import Late, Rows, concat_rows
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, part_of, store_table, with_prefix
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import (
+    SnapshotBuffer,
+    State,
+    load_table,
+    part_of,
+    store_table,
+    with_prefix,
+)
+from fluvial.stream_apps.operators.batch import EVENT
 
 # The output of one call of the main loop. It fits a usual batch: each further call runs all aggregates once more, and
 # repeats early rows that one call would have replaced.

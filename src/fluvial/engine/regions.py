@@ -9,22 +9,12 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.hashing import mix
+from fluvial.columnar.record_arrays import Table, as_records, mapped
 from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel, load_word, prefetch, store_word
-from fluvial.engine.hashing import mix
-from fluvial.engine.layout import (
-    ENTRY,
-    REGION_CLASSES,
-    REGIONS,
-    SMALLEST_CLASS,
-    Table,
-    as_records,
-    enlarged,
-    fields,
-    grown,
-    mapped,
-)
-from fluvial.engine.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
+from fluvial.engine.layout import ENTRY, REGION_CLASSES, REGIONS, SMALLEST_CLASS, enlarged, fields, grown
+from fluvial.stream_apps.checkpoints.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
 
 PLACE_BYTES = ENTRY.itemsize
 SMALLEST_ARENA = 1 << 12

@@ -11,12 +11,12 @@ from numpy.typing import NDArray
 
 from fluvial.aggregates import Distinct, Quantile
 from fluvial.columnar.columns import repeat_text
+from fluvial.columnar.hashing import Interner
 from fluvial.columnar.records import I64
 from fluvial.engine.accumulators import Accumulators
 from fluvial.engine.accumulators.base import UNKNOWN_VALUE, RecordAccumulator
-from fluvial.engine.hashing import Interner
 from fluvial.engine.regions import Regions, ranges
-from fluvial.engine.snapshots import SnapshotBuffer, arrays_of, field_names, part_of, with_prefix
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of, field_names, part_of, with_prefix
 
 Arrays = Mapping[str, NDArray[Any]]
 

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from fluvial.columnar.columns import concat_columns
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Column, take
-from fluvial.engine.layout import Table
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,6 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table, as_words
 from fluvial.columnar.records import I64
 from fluvial.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.engine.accumulators.base import Extent, Inputs
@@ -25,8 +26,6 @@ from fluvial.engine.layout import (
     WINDOWS,
     Output,
     Records,
-    Table,
-    as_words,
     enlarged,
     fields,
     no_places,
@@ -45,9 +44,9 @@ from fluvial.engine.sessions import (
     fold,
     settle,
 )
-from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, store_table
 from fluvial.engine.tape import Tape
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, arrays_of, load_table, store_table
 
 FEWEST_SESSIONS, FEWEST_EVENTS, FEWEST_IDENTITIES, FEWEST_STEPS = 256, 1024, 1 << 12, 1 << 15
 # Settling only pays when the partition and the session keep so many events: the states of the aggregates need memory too.

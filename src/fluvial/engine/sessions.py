@@ -12,11 +12,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fluvial.columnar.hashing import mix
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel
 from fluvial.engine.clock import append
-from fluvial.engine.hashing import mix
-from fluvial.engine.layout import ADD, BY_KEY, EVENTS, FOREVER, HEAP, IDENTITIES, NO_TIME, NOTHING, WINDOWS, Table
+from fluvial.engine.layout import ADD, BY_KEY, EVENTS, FOREVER, HEAP, IDENTITIES, NO_TIME, NOTHING, WINDOWS
 from fluvial.engine.loop import ADVANCE, count_late, main_loop
 from fluvial.engine.regions import sort_by
 from fluvial.engine.tape import write_row, write_step

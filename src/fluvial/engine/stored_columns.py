@@ -9,7 +9,7 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.columnar.strings import compact_strings
-from fluvial.engine.snapshots import part_of, with_prefix
+from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
 
 _KINDS: Mapping[str, type[Column]] = {kind.__name__: kind for kind in (Spans, Doubles, Longs, StringLists, DoubleLists)}
 

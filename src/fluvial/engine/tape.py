@@ -11,9 +11,10 @@ kernel of its own, so no combination of aggregates has to be compiled.
 
 from dataclasses import dataclass
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
 from fluvial.compiling import inlined
-from fluvial.engine.layout import CLOSE, EMIT, Table
+from fluvial.engine.layout import CLOSE, EMIT
 
 
 @dataclass(frozen=True, slots=True)

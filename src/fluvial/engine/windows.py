@@ -5,26 +5,24 @@
 
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates.named import state_column
+from fluvial.columnar.hashing import Interner, hash_spans
+from fluvial.columnar.keys import key_spans, parse_integers
 from fluvial.columnar.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spans, is_null
 from fluvial.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.declare.windows import Latest, Session, Window
 from fluvial.engine.aligned_windows import AlignedWindows
 from fluvial.engine.dirty import NEVER_FLUSHED, DirtyMarks
-from fluvial.engine.flush import Destination, Flush, FlushReason
-from fluvial.engine.hashing import Interner, hash_spans
-from fluvial.engine.keys import IdTranslation, key_spans, parse_integers
+from fluvial.engine.key_ids import IdTranslation
 from fluvial.engine.latest import LatestEvents
 from fluvial.engine.layout import (
-    EVENT,
     FOREVER,
-    KEYED_TICK,
     NO_TIME,
     ROW,
     TAG_BITS,
@@ -39,9 +37,11 @@ from fluvial.engine.open_windows import ClosingWindows, OpenWindows
 from fluvial.engine.released_checkpoints import upgrade, upgrade_clocks
 from fluvial.engine.rows import Late, Rows
 from fluvial.engine.session_windows import SessionWindows
-from fluvial.engine.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
 from fluvial.errors import PipelineError
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
+from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, StageBatch
+from fluvial.stream_apps.operators.flush import Destination, Flush, FlushReason
 
 # Multiplying by an odd number loses no bits.
 _ODD = np.int64(0x2545F4914F6CDD1D)
@@ -53,27 +53,6 @@ COPIED_BYTES_PER_SECOND = 20e6
 MOST_KEYS_PER_SHORTER_KEY = 1.5
 # For the windows that are not aligned.
 _ENGINES: Mapping[type[Window], type[OpenWindows]] = {Session: SessionWindows, Latest: LatestEvents}
-
-
-@dataclass(frozen=True, slots=True)
-class StageBatch:
-    """The events and ticks of one partition between two offsets, without bad records.
-
-    ``kind`` uint8[n] (`layout.EVENT` …), ``offset``, ``tick`` (its time, epoch ms; 0 for events), ``record_key``,
-    ``upstream`` (the tick's upstream partition or −1); ``events`` has a row per record (zeros for ticks). ``shared``
-    has what one pipeline has computed from them and the next may need too; a copy with other records starts without it.
-    """
-
-    kind: NDArray[np.uint8]
-    offset: I64
-    tick: I64
-    record_key: Spans
-    upstream: I64
-    events: EventColumns
-    shared: dict[tuple[Any, ...], Any] = field(default_factory=dict, init=False, repr=False, compare=False)
-
-    def __len__(self) -> int:
-        return len(self.offset)
 
 
 class PreviewSource(Protocol):

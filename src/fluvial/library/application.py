@@ -14,8 +14,9 @@ import pyarrow as pa
 from fluvial.cassandra import close, connect
 from fluvial.columnar.view_layout import NULL_KEY
 from fluvial.correct.rebuild.new_views import check_new_views
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError, PipelineError, ProvisioningError
 from fluvial.library.events import EventData

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.topics import SOURCE_SUFFIX
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily

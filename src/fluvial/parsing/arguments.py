@@ -72,3 +72,12 @@ def invalid_argument(declared: Any, name: str, hint: str) -> PipelineError:
     # The text of another declaration would fill the screen.
     shown = f"a {type(value).__name__}" if isinstance(type(value), CheckedArguments) else repr(value)
     return PipelineError(f"{type(declared).__name__}: {name} is {shown}", hint=hint)
+
+
+def as_tuple_of(items: Any, kind: type, what: str) -> tuple[Any, ...]:
+    """Return one declaration or several as a tuple."""
+    declared = tuple(items) if isinstance(items, list | tuple) else (items,)
+    for item in declared:
+        if not isinstance(item, kind):
+            raise PipelineError(f"{what} contains a {type(item).__name__}", hint=f"use only {kind.__name__} there")
+    return declared

@@ -2,10 +2,10 @@
 
 from collections import Counter
 
+from fluvial.avro.fields import FieldKind, RecordSchema, field_kind, field_type
 from fluvial.avro.schema import times_per_second
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.plan.row_schemas import FieldKind, RecordSchema, field_kind, field_type
 
 KEYS: tuple[FieldKind, ...] = ("text", "integer")
 NUMBERS: tuple[FieldKind, ...] = ("number", "integer", "boolean", "time")

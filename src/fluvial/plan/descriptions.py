@@ -1,17 +1,14 @@
-"""Describe a pipeline or view part by part. Checkpoints store this, so that `fluvial plan` can say what has changed since."""
+"""Describe a pipeline part by part. Checkpoints store this, so that `fluvial plan` can say what has changed since."""
 
 import dataclasses
 from typing import Any
 
 from fluvial.declare.durations import format_duration
+from fluvial.plan.digests import DIGEST
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.planned import PlannedView
 
 AGGREGATE = "aggregate "
-DIGEST = "digest"
-# Followed by the name of a view. Its value is a digest.
-SELECT_OF = "the SELECT of "
 
 
 def describe_pipeline(pipeline: PlannedPipeline) -> dict[str, str]:
@@ -33,28 +30,6 @@ def describe_pipeline(pipeline: PlannedPipeline) -> dict[str, str]:
     parts |= {"exploded list": selection.explode} if selection.explode else {}
     parts |= {f"field {field.name}": f"{field.type} {_describe_value(field.function)}" for field in selection.computed}
     return parts | {AGGREGATE + name: _describe_value(value) for name, value in selection.named_aggregates.items()}
-
-
-def describe_view(view: PlannedView) -> dict[str, str]:
-    """Return a text for each part of a view. Only `DIGEST` says whether it has changed: a new comment changes others too."""
-    parts = {DIGEST: view.digest, "key": f"({', '.join(view.key)})"}
-    parts |= {SELECT_OF + one.name: digest_of("".join(one.select.split())) for one in (view.declared, *view.upstream)}
-    parts |= {f"column {column.name}": column.type for column in view.columns}
-    if alert := view.declared.alert:
-        parts["alert"] = f"{alert.severity}, value {alert.value or 'none'}, bound {alert.bound or 'none'}"
-    for name, table in view.tables.items():
-        fields = view.fields_of(name)
-        parts |= {f"input {name}.{column.name}": column.type for column in table.columns if column.name in fields}
-        options = {
-            "key": table.key,
-            "time": table.time,
-            "identity": ", ".join(table.identity_columns),
-            "primary key": ", ".join(table.primary_key),
-            "version": "the database's log" if table.has_change_data else ", ".join(table.version),
-            "deleted": table.deleted,
-        }
-        parts |= {f"{option} of {name}": value for option, value in options.items() if value}
-    return parts
 
 
 def declaration_digest(pipeline: PlannedPipeline) -> str:

@@ -6,10 +6,11 @@ from pathlib import Path
 from typing import Any
 
 from fluvial.declare.alert_rules import AlertRule
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.defaults import is_default
 from fluvial.declare.joins import Join
 from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
+from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.declare.views import SqlTable
 from fluvial.errors import PipelineError

@@ -1,9 +1,7 @@
 """Fingerprints of declarations. A state with another fingerprint belongs to another declaration, and must not be continued."""
 
 import dataclasses
-import hashlib
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
 from types import FunctionType
@@ -16,30 +14,12 @@ from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.errors import PipelineError
+from fluvial.plan.digests import Fingerprint, digest_text
 from fluvial.plan.function_digests import FunctionDescriber, ReleasedFunctionDescriber
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 
 # The names of classes are part of the digests in checkpoints.
 _STORED_NAMES: Mapping[type, str] = {PlannedPipeline: "Pipeline", PlannedRekey: "Rekey"}
-
-
-@dataclass(frozen=True, slots=True)
-class Fingerprint:
-    """The digest of a declaration, and those of other states that it continues.
-
-    Attributes:
-        digest: its own.
-        released: the one that checkpoints of version 0.1 have.
-        without_identity: that of the same pipeline before it got an identity with ``identity_ms`` (R36).
-    """
-
-    digest: str
-    released: str = ""
-    without_identity: str = ""
-
-    def matches(self, stored: str) -> bool:
-        """Return whether a checkpoint with this digest was made by the declaration."""
-        return stored in (self.digest, self.released, self.without_identity)
 
 
 def digest_of(declared: Any) -> str:
@@ -48,7 +28,7 @@ def digest_of(declared: Any) -> str:
     Raises:
         PipelineError: the source of a function cannot be read.
     """
-    return _hash(ascii(canonical(declared)))
+    return digest_text(ascii(canonical(declared)))
 
 
 def canonical(declared: Any) -> Any:
@@ -116,28 +96,24 @@ def pipeline_fingerprint(
     values |= {"window": _released_window(pipeline), "table": _NO_TABLE, "upstream": ()}
     rekeys = tuple(_released_rekey(rekey) for rekey in forwards if rekey.selection is None)
     released = (_released_text("Pipeline", values), upstream_partitions, rekeys, *_released_functions(pipeline))
-    return Fingerprint(digest_of((pipeline, upstream_partitions)), _hash(repr(released)))
+    return Fingerprint(digest_of((pipeline, upstream_partitions)), digest_text(repr(released)))
 
 
 def rekey_fingerprint(rekey: Rekey) -> Fingerprint:
     """Return the fingerprint of the copies in a rekeyed topic."""
-    return Fingerprint(digest_of(rekey), _hash(repr(_released_rekey(rekey))))
+    return Fingerprint(digest_of(rekey), digest_text(repr(_released_rekey(rekey))))
 
 
 def rule_fingerprint(rule: AlertRule) -> Fingerprint:
     """Return the fingerprint of an alert rule."""
     released = _released_text("AlertRule", {name: getattr(rule, name) for name in _RELEASED_RULE_FIELDS})
-    return Fingerprint(digest_of(rule), _hash(repr(released)))
+    return Fingerprint(digest_of(rule), digest_text(repr(released)))
 
 
 @lru_cache(maxsize=1024)
 def _describe_function(function: Any, describer: type[FunctionDescriber]) -> Any:
     """Describe a function once per process: it may change the values that it uses, such as a cache."""
     return describer().describe(function)
-
-
-def _hash(text: str) -> str:
-    return hashlib.sha256(text.encode()).hexdigest()[:16]
 
 
 # Version 0.1 hashed the repr of its classes, which had these fields.
@@ -181,4 +157,4 @@ def _released_functions(pipeline: Pipeline) -> tuple[str, ...]:
         return ()
     where = pipeline.where and _describe_function(pipeline.where, ReleasedFunctionDescriber)
     computed = [(c.name, c.type, _describe_function(c.function, ReleasedFunctionDescriber)) for c in pipeline.computed]
-    return (_hash(ascii((where, computed))),)
+    return (digest_text(ascii((where, computed))),)

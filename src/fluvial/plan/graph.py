@@ -6,9 +6,9 @@ from functools import cached_property
 from typing import Any, Literal
 
 from fluvial.avro.schema import load_schema
-from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
+from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.declare.views import SqlTable
 from fluvial.errors import SchemaError

@@ -2,17 +2,11 @@
 
 from typing import Any
 
+from fluvial.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join
 from fluvial.errors import SchemaError
 from fluvial.plan.planned import PlannedJoin
-from fluvial.plan.row_schemas import (
-    RecordSchema,
-    field_kind,
-    field_type,
-    optional_field,
-    origin_fields,
-    readable_fields,
-)
+from fluvial.plan.row_schemas import optional_field, origin_fields
 
 
 def joined_schema(join: Join, left: RecordSchema, right: RecordSchema) -> dict[str, Any]:

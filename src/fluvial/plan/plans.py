@@ -9,9 +9,10 @@ from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
 from fluvial.errors import PipelineError
 from fluvial.plan.drafts import Placement, Workload
+from fluvial.plan.pipeline_steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, WindowStep
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.planner import STEP_PASSES
-from fluvial.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, Step, WindowStep
+from fluvial.plan.steps import Step
 from fluvial.plan.views.planned import PlannedView, ViewStep
 
 

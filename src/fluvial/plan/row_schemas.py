@@ -1,30 +1,28 @@
 """The Avro schemas that follow from declarations: of result rows, of copies, and of the versions of lookups."""
 
 from collections.abc import Mapping
-from typing import Any, Literal
+from typing import Any
 
 from fluvial.aggregates.base import FieldType
 from fluvial.aggregates.named import NamedAggregates, state_column
-from fluvial.avro.sql_types import SQL_TYPE, parse_sql_type
+from fluvial.avro.fields import (
+    FieldKind,
+    RecordSchema,
+    copy_field,
+    field_kind,
+    field_type,
+    readable_fields,
+    without_null,
+)
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-
-RecordSchema = Mapping[str, Any]
-FieldKind = Literal["text", "integer", "number", "boolean", "time", "list", "other"]
 
 # In copies of rows: the hash of the row's key, and the write timestamp of a correction (null in the first copy).
 UPSTREAM_ROW = "upstream_row"
 UPSTREAM_VERSION = "upstream_version"
 TIMESTAMP = {"type": "long", "logicalType": "timestamp-millis"}
 _COMPUTED_AS: Mapping[FieldKind, type] = {"text": str, "integer": int, "boolean": int, "time": int, "number": float}
-_KINDS: Mapping[str, FieldKind] = {
-    **dict.fromkeys(("string", "bytes", "enum", "fixed"), "text"),
-    **dict.fromkeys(("int", "long"), "integer"),
-    **dict.fromkeys(("float", "double"), "number"),
-    "boolean": "boolean",
-    "array": "list",
-}
 
 
 def result_schema(pipeline: PlannedPipeline, event_schema: RecordSchema) -> dict[str, Any]:
@@ -34,7 +32,7 @@ def result_schema(pipeline: PlannedPipeline, event_schema: RecordSchema) -> dict
         SchemaError: a field is not in the event's schema or has the wrong type, or a computed field is in it.
     """
     events = selected_schema(pipeline, event_schema)
-    fields = [_copy_field(events, name, pipeline.name) for name in pipeline.key]
+    fields = [copy_field(events, name, pipeline.name) for name in pipeline.key]
     if pipeline.is_repartitioned or pipeline.join:
         fields = [_field(f["name"], without_null(f["type"])) for f in fields]
     fields += [_field("window_start", TIMESTAMP), _field("window_end", TIMESTAMP)]
@@ -122,7 +120,7 @@ def rekeyed_schema(rekey: PlannedRekey, source_schema: RecordSchema) -> dict[str
     """
     origin = origin_fields()
     if rekey.selection is None:
-        fields = [_copy_field(source_schema, name, rekey.topic) for name in rekey.fields]
+        fields = [copy_field(source_schema, name, rekey.topic) for name in rekey.fields]
         if rekey.explode is not None:
             fields.append(
                 _field(rekey.explode_as or rekey.explode, _item_type(source_schema, rekey.explode, rekey.topic))
@@ -158,50 +156,6 @@ def optional_field(name: str, avro_type: Any) -> dict[str, Any]:
     return {"name": name, "type": ["null", _plain_type(avro_type)], "default": None}
 
 
-def readable_fields(schema: RecordSchema) -> list[str]:
-    """Return the names for which `field_type` raises no error."""
-    return [field["name"] for field in schema["fields"] if _is_readable(field)]
-
-
-def field_type(schema: RecordSchema, name: str, where: str) -> Any:
-    """Return the Avro type of a field. A named type that an earlier field has defined is written out.
-
-    Raises:
-        SchemaError: there is no such field, or only views can read it. ``where`` says who needs it.
-    """
-    avro_type = without_null(_copy_field(schema, name, where)["type"])
-    if isinstance(avro_type, str) and avro_type not in _KINDS:
-        for other in schema["fields"]:
-            defined = without_null(other["type"])
-            if (
-                isinstance(defined, Mapping)
-                and defined.get("name", "").rpartition(".")[2] == avro_type.rpartition(".")[2]
-            ):
-                return defined
-    return avro_type
-
-
-def field_kind(avro_type: Any) -> FieldKind:
-    """Return what the values of an Avro type are."""
-    avro_type = without_null(avro_type)
-    if isinstance(avro_type, list):
-        return "number" if all(field_kind(branch) in ("integer", "number") for branch in avro_type) else "other"
-    if not isinstance(avro_type, Mapping):
-        return _KINDS.get(avro_type, "other")
-    kind = field_kind(avro_type["type"])
-    if avro_type.get("logicalType") == "decimal":
-        return "number"
-    return "time" if kind == "integer" and "logicalType" in avro_type else kind
-
-
-def without_null(avro_type: Any) -> Any:
-    """Return the other type of a nullable type, and any other as it is."""
-    if not isinstance(avro_type, list):
-        return avro_type
-    branches = [branch for branch in avro_type if branch != "null"]
-    return branches[0] if len(branches) == 1 else branches
-
-
 def _plain_type(avro_type: Any) -> Any:
     """Return a type without names or unions that holds the decoded values of a field."""
     if field_kind(avro_type) == "number":
@@ -219,26 +173,3 @@ def _item_type(schema: RecordSchema, name: str, where: str) -> Any:
 
 def _field(name: str, avro_type: Any) -> dict[str, Any]:
     return {"name": name, "type": avro_type}
-
-
-def _is_readable(field: Mapping[str, Any]) -> bool:
-    """The decimals and nested values of a SQL table are decoded as bytes, which only views interpret."""
-    if SQL_TYPE not in field:
-        return True
-    sql_type = parse_sql_type(field[SQL_TYPE])
-    return not (sql_type.is_decimal or sql_type.members)
-
-
-def _copy_field(schema: RecordSchema, name: str, where: str) -> dict[str, Any]:
-    for field in schema["fields"]:
-        if field["name"] == name:
-            if not _is_readable(field):
-                raise SchemaError(
-                    f"{where}: a pipeline cannot read the column {name} of type {field[SQL_TYPE]}", hint="use a view"
-                )
-            return {part: value for part, value in field.items() if part in {"name", "type", "default"}}
-    names = ", ".join(field["name"] for field in schema["fields"] if "__" not in field["name"])
-    raise SchemaError(
-        f"{where}: no field {name} in {schema['name']}",
-        hint=f"correct the declaration or the schema, which has {names}",
-    )

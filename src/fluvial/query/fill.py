@@ -104,7 +104,7 @@ def filled_table(table: QueryTable) -> QueryTable:
 
 
 def seen_in_catalogue(list_series: Callable[[str], pa.Table]) -> SeenRange:
-    """Return a `SeenRange`; ``list_series`` returns the first series that begins with a text, as `fluvial.query.series`."""
+    """Return a `SeenRange`; ``list_series`` returns the first series that begins with a text, as `tables.series`."""
 
     def seen_range(key: str) -> tuple[int, int]:
         for entry in list_series(key).to_pylist():

@@ -1,4 +1,4 @@
-"""Execute the queries of `fluvial.query.plan`: read buckets concurrently and return rows as Arrow, with limited memory."""
+"""Execute planned queries: read buckets concurrently and return rows as Arrow, with limited memory."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace

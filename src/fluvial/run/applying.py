@@ -24,7 +24,7 @@ from fluvial.correct.rebuild.steps import Step, plan_steps
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.correct.replay.plan import ReplayRequest
 from fluvial.correct.replay.run import ReplayRun
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.log.bounds import read_logs

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 from fluvial.correct.rebuild import UnfinishedError
 from fluvial.correct.rebuild.progress import RebuildProgress
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog

@@ -3,7 +3,7 @@
 from fluvial.alerts.delivery import DEAD_LETTERS, AlertDelivery, Webhook, alert_dead_letter
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.errors import SchemaError, SettingsError
 from fluvial.monitoring.health import monitored
 from fluvial.plan.graph import DEAD_LETTER

@@ -17,8 +17,9 @@ from fluvial.avro.schema import StaticSchemas
 from fluvial.columnar.columns import repeat_text
 from fluvial.columnar.records import RecordColumns, Spans, StringLists
 from fluvial.declare.alert_rules import AlertRule, Silence, Threshold, ZScore
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.external import External
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import Topic
 from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
 from fluvial.engine.regions import Regions

@@ -15,7 +15,7 @@ from fluvial.cassandra import DRIVER_ERRORS, CassandraError, close, connect
 from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.correct.rebuild.former_rows import skipping_former_rows
 from fluvial.correct.rebuild.services import require_deployed
-from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
+from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.declare.tables import Table
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError

@@ -13,7 +13,7 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.correct.rebuild.services import require_deployed
 from fluvial.correct.rebuild.steps import plan_steps
-from fluvial.declare.alert_rules import ALERT, ALERTS_TOPIC
+from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.diagnostics.logs import set_up_logging
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError

@@ -9,13 +9,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.archive.storage import ArchiveError, ArchiveFile
+from fluvial.avro.fields import field_kind, field_type
 from fluvial.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.columnar.arrow import UTC_MS
 from fluvial.columnar.view_layout import GENERATION
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError
-from fluvial.plan.row_schemas import field_kind, field_type
 from fluvial.sql.conditions import MAX_MS, MIN_MS, Alternative, Condition
 from fluvial.sql.demands import Demand
 from fluvial.sql.results import ResultTable

@@ -15,8 +15,9 @@ from typing import Any
 from uuid import UUID
 
 from fluvial.avro.schema import SCHEMA_DIR
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline

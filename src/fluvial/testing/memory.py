@@ -18,10 +18,10 @@ from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_dat
 from fluvial.avro.sql_types import SQL_TABLE
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC, WITHDRAWN
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.lookups import VALID_FROM
-from fluvial.declare.pipelines import Declaration, Pipeline
-from fluvial.engine.flush import Flush, FlushReason
+from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.lookups import find_lookup
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
@@ -34,7 +34,7 @@ from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_o
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import compute_answers
 from fluvial.stream_apps.operators.alerts.corrections.messages import message_record
 from fluvial.stream_apps.operators.alerts.corrections.service import correctable_operators
-from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import StageOutput

@@ -15,7 +15,7 @@ from unittest import mock
 from cassandra import ConsistencyLevel
 from faust.types import TP
 
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.errors import PublishError
 from fluvial.plan.planned import PlannedPipeline

@@ -12,11 +12,11 @@ from fluvial.avro.schema import read_datum
 from fluvial.columnar.arrow import arrow_type
 from fluvial.columnar.view_layout import VERSION_FIELDS, carrier_type
 from fluvial.columnar.view_rows import restore_rows
-from fluvial.declare.alert_rules import ALERTS_TOPIC
-from fluvial.engine.layout import EVENT
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.plan.views.database import open_database
 from fluvial.plan.views.memory_meter import LimitExceededError
 from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation

@@ -7,7 +7,8 @@ import numpy as np
 
 from fluvial.compiling import kernel
 from fluvial.engine.clock import advance, append, unlink
-from fluvial.engine.layout import EVENT, NO_TIME, fields
+from fluvial.engine.layout import NO_TIME, fields
+from fluvial.stream_apps.operators.batch import EVENT
 
 THRESHOLD, RATE, ZSCORE = 0, 1, 2
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000

@@ -9,17 +9,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import repeat_text, spans_from_strings
+from fluvial.columnar.record_arrays import Table, as_records, as_words
 from fluvial.columnar.records import EARLIEST_MS, F64, I64, Column, Doubles, Longs, Mask, Spans, is_null
 from fluvial.declare.alert_rules import AlertRule, Silence
-from fluvial.engine.layout import BY_PARTITION, NO_TIME, REKEYED, Records, Table, as_records, as_words
+from fluvial.declare.alerts import WITHDRAWN
+from fluvial.engine.layout import BY_PARTITION, NO_TIME, REKEYED, Records
 from fluvial.engine.open_windows import renumber
-from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.fingerprints import rule_fingerprint
+from fluvial.plan.pipeline_steps import AlertStep
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.steps import AlertStep
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.gate import OutputGate
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import CorrectionJob, KeyToCorrect
 from fluvial.stream_apps.operators.alerts.corrections.messages import Answer, Message, Request, key_hashes, messages_in
@@ -52,9 +54,6 @@ from fluvial.stream_apps.operators.protocol import Arrays, Flow, Follower, Opera
 from fluvial.stream_apps.operators.windows.operator import WindowOperator
 
 Columns = Mapping[str, Column]
-
-# The state of an alert that does not follow from the corrected rows.
-WITHDRAWN = "withdrawn"
 
 
 class KeyTable(Protocol):

@@ -8,18 +8,19 @@ from typing import Self
 import numpy as np
 
 from fluvial.columnar.columns import longs, repeat_text
+from fluvial.columnar.hashing import Interner
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
-from fluvial.engine.flush import Destination, Flush
-from fluvial.engine.hashing import Interner
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT, NO_TIME, PARTITION_TICK
-from fluvial.engine.snapshots import SnapshotBuffer, State
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.layout import NO_TIME
+from fluvial.engine.windows import Aggregation
 from fluvial.plan.fingerprints import rekey_fingerprint
+from fluvial.plan.pipeline_steps import CopyStep
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.previews import previews_in
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
-from fluvial.plan.steps import CopyStep
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
+from fluvial.stream_apps.operators.batch import EVENT, PARTITION_TICK, StageBatch, take_batch
+from fluvial.stream_apps.operators.flush import Destination, Flush
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.protocol import (
     Arrays,
@@ -33,7 +34,6 @@ from fluvial.stream_apps.operators.protocol import (
 from fluvial.stream_apps.operators.windows.operator import WindowOperator
 from fluvial.stream_apps.repair.ranges import hash_keys
 from fluvial.stream_apps.repair.versions import PREVIEW
-from fluvial.stream_apps.validation import take_batch
 
 # Downstream, the windows of about this many records per partition stay open in addition during a backlog.
 LOOKAHEAD_RECORDS = 100_000

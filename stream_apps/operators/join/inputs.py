@@ -9,13 +9,13 @@ from fluvial.columnar.columns import longs
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.declare.joins import UPSTREAM_IDENTITY_HASH
-from fluvial.engine.windows import StageBatch, hash_values
+from fluvial.engine.windows import hash_values
+from fluvial.plan.pipeline_steps import CopyStep, JoinInputStep
 from fluvial.plan.planned import PlannedJoin, PlannedRekey
-from fluvial.plan.steps import CopyStep, JoinInputStep
+from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.operators.copy.repartition import EventRepartition, upstream_columns
 from fluvial.stream_apps.operators.protocol import Flow, OperatorContext
 from fluvial.stream_apps.repair.ranges import combine
-from fluvial.stream_apps.validation import take_batch
 
 LEFT = 0
 RIGHT = 1

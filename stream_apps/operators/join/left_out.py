@@ -5,7 +5,7 @@ import numpy as np
 from fluvial.columnar.columns import longs, values_of
 from fluvial.columnar.records import I64, Mask, is_null
 from fluvial.declare.joins import MATCHED, MATCHES, UPSTREAM_IDENTITY_HASH
-from fluvial.engine.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.join.buffer import EventBuffer
 from fluvial.stream_apps.operators.join.matching import KEY_HASH, ORIGIN, Columns, JoinResult, concat_events
 from fluvial.stream_apps.operators.protocol import Arrays

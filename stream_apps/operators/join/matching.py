@@ -5,16 +5,15 @@ from dataclasses import dataclass
 import numpy as np
 
 from fluvial.columnar.columns import concat_columns, concat_spans, longs, repeat_text, take_or_null, values_of
+from fluvial.columnar.hashing import Interner
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null, take
 from fluvial.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH
-from fluvial.engine.hashing import Interner
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT
 from fluvial.engine.runs import places_after, run_bounds
-from fluvial.engine.windows import StageBatch
 from fluvial.log.versions import OFFSET_BITS
 from fluvial.plan.planned import PlannedJoin
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.repair.ranges import combine, hash_keys
 
 Columns = dict[str, Column]

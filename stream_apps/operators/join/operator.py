@@ -9,13 +9,12 @@ import numpy as np
 from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns, take_columns
 from fluvial.diagnostics import metrics
-from fluvial.engine.layout import EVENT, FILTERED, PARTITION_TICK
 from fluvial.engine.rows import Late
-from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.fingerprints import rekey_fingerprint
+from fluvial.plan.pipeline_steps import JoinStep
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.steps import JoinStep
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, PARTITION_TICK, StageBatch
 from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.join.buffer import EventBuffer
 from fluvial.stream_apps.operators.join.inputs import is_right

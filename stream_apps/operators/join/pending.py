@@ -4,8 +4,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
-from fluvial.engine.layout import Table, fields
+from fluvial.engine.layout import fields
 from fluvial.plan.planned import PlannedRekey
 from fluvial.stream_apps.operators.join.recompute import JoinRecomputation
 from fluvial.stream_apps.repair.index import TimeIndex

@@ -5,13 +5,13 @@ from dataclasses import replace
 import numpy as np
 
 from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.keys import key_spans
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Mask, RecordColumns, take_columns
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT, Table
 from fluvial.engine.stored_columns import compact
-from fluvial.engine.windows import StageBatch
 from fluvial.log.versions import version_of
 from fluvial.plan.planned import PlannedRekey
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.join.inputs import is_right
 from fluvial.stream_apps.operators.join.matching import (
     ORIGIN,

@@ -15,16 +15,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import longs
+from fluvial.columnar.keys import as_key_text
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, RecordColumns, is_null
 from fluvial.declare.lookups import Lookup
-from fluvial.engine.keys import as_key_text
-from fluvial.engine.layout import EVENT, FILTERED, FOREVER, Table
-from fluvial.engine.windows import StageBatch
+from fluvial.engine.layout import FOREVER
 from fluvial.errors import CheckpointError
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch, take_batch
 from fluvial.stream_apps.operators.lookup.table import NO_VERSION, LookupTable
-from fluvial.stream_apps.validation import take_batch
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs
 

@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from fluvial.columnar.columns import concat_columns, doubles, longs
+from fluvial.columnar.hashing import Interner
+from fluvial.columnar.keys import as_key_text
 from fluvial.columnar.records import I64, U8, Column, Doubles, Longs, Spans, take
 from fluvial.columnar.strings import compact_strings
 from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
-from fluvial.engine.hashing import Interner
-from fluvial.engine.keys import as_key_text
 from fluvial.engine.runs import places_after, run_bounds
 
 NO_VERSION = -1

@@ -4,7 +4,7 @@ The sides of a join arrive at different times, and a backlog passes through stat
 a while before it counts.
 """
 
-from fluvial.engine.flush import Flush, FlushReason
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.views.marks import AlertMark
 
 SETTLE_SECONDS = 5.0

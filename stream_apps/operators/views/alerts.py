@@ -14,11 +14,11 @@ import pyarrow as pa
 
 from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.columnar.records import Column
-from fluvial.declare.alert_rules import SUPPRESSED
+from fluvial.declare.alerts import SUPPRESSED
 from fluvial.declare.durations import HOUR_MS
-from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import SIGN
 from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.marks import AlertMark
 

@@ -7,7 +7,6 @@ from itertools import chain
 import numpy as np
 import pyarrow as pa
 
-from fluvial.engine.snapshots import State, part_of, with_prefix
 from fluvial.plan.views.nodes import (
     ID,
     SIGN,
@@ -22,6 +21,7 @@ from fluvial.plan.views.nodes import (
     Scan,
 )
 from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.accumulating import Accumulator
 from fluvial.stream_apps.operators.views.changes import (

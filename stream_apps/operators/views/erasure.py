@@ -10,9 +10,9 @@ from collections.abc import Container, Mapping
 import numpy as np
 import pyarrow as pa
 
-from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import Exchange, Node, Scan
 from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.marks import ErasureMark
 from fluvial.stream_apps.operators.views.stateful import StatefulNode

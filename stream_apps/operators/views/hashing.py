@@ -8,8 +8,8 @@ import pyarrow.compute as pc
 
 from fluvial.columnar.arrow_columns import spans_from_arrow
 from fluvial.columnar.columns import read_only
+from fluvial.columnar.hashing import hash_spans
 from fluvial.columnar.records import I64, Spans
-from fluvial.engine.hashing import hash_spans
 from fluvial.plan.views.nodes import Access
 from fluvial.stream_apps.operators.views.kernels import mix_words
 

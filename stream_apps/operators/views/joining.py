@@ -12,9 +12,9 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.engine.snapshots import State
 from fluvial.plan.views.memory_meter import LimitExceededError, Limits
 from fluvial.plan.views.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, DeltaJoin, columns_in
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import (
     Failure,

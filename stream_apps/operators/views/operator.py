@@ -14,14 +14,13 @@ import numpy as np
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings
 from fluvial.columnar.records import EARLIEST_MS, I64, Column
 from fluvial.diagnostics import metrics
-from fluvial.engine.flush import Flush, FlushReason
-from fluvial.engine.layout import EVENT, FILTERED
-from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.engine.windows import StageBatch
-from fluvial.plan.fingerprints import Fingerprint
+from fluvial.plan.digests import Fingerprint
 from fluvial.plan.views.duckdb_version import require_same_duckdb
 from fluvial.plan.views.nodes import SHUFFLE, Exchange
 from fluvial.plan.views.planned import ViewStep
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import (
     Arrays,
     Flow,

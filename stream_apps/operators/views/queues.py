@@ -4,7 +4,7 @@ from collections import deque
 
 import pyarrow as pa
 
-from fluvial.engine.snapshots import State
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views import portions
 from fluvial.stream_apps.operators.views.changes import measure_rows

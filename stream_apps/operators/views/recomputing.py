@@ -9,7 +9,6 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.engine.snapshots import State
 from fluvial.plan.views.memory_meter import (
     MAX_RESULT_BYTES,
     MAX_RESULT_ROWS,
@@ -18,6 +17,7 @@ from fluvial.plan.views.memory_meter import (
     Limits,
 )
 from fluvial.plan.views.nodes import ID, IDENTITY, IS_STALE, POSITION, SCOPE, SIGN, UNLIMITED, Join, Recompute, Total
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import (
     ADDED,

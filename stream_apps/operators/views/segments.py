@@ -9,8 +9,8 @@ import pyarrow as pa
 import pyarrow.ipc
 from numpy.typing import NDArray
 
-from fluvial.engine.snapshots import Immutable
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.operators.views.workspace import Workspace, open_workspace
 
 MOST_BYTES_IN_MEMORY = 64 << 10

@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64, EventColumns
-from fluvial.engine.snapshots import State, part_of
 from fluvial.plan.views.nodes import ID, SIGN, Exchange
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.hashing import hash_rows
 from fluvial.stream_apps.operators.views.segments import serialize_rows

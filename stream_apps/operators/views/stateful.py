@@ -5,7 +5,7 @@ from collections.abc import Sequence
 
 import pyarrow as pa
 
-from fluvial.engine.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import Failure
 from fluvial.stream_apps.operators.views.queues import ChangeQueue

@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import ADDED, consolidate, keys_of, measure_rows, numbers_of, take_rows
 from fluvial.stream_apps.operators.views.regions import Regions

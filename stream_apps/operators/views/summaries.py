@@ -11,8 +11,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.engine.snapshots import State
 from fluvial.plan.views.nodes import ID, POSITION, SCOPE, SIGN, Access, Accumulate, Leaders
+from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.operators.views.changes import (
     REMOVED,

@@ -12,9 +12,10 @@ import numpy as np
 
 from fluvial.columnar.records import I64, Mask
 from fluvial.engine.layout import NO_TIME
-from fluvial.engine.snapshots import State
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.windows import Aggregation
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.protocol import Arrays
 
 # Keys are forgotten at multiples of this offset, not after batches: rows and the order of copies (R47) depend on it.

@@ -5,8 +5,8 @@ import numpy as np
 from fluvial.columnar.columns import longs, repeat_text
 from fluvial.columnar.records import Column, RecordColumns, Spans
 from fluvial.engine.rows import Late
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.operators.batch import StageBatch
 
 
 def late_events(

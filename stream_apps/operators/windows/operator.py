@@ -8,16 +8,17 @@ import numpy as np
 
 from fluvial.columnar.records import Column, Longs, Mask, Spans, before_offset, take
 from fluvial.diagnostics import metrics
-from fluvial.engine.flush import Destination, Flush, FlushReason
-from fluvial.engine.layout import EVENT, NO_TIME
-from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.layout import NO_TIME
+from fluvial.engine.windows import Aggregation
 from fluvial.plan.fingerprints import pipeline_fingerprint
+from fluvial.plan.pipeline_steps import AlertStep, CopyRowsStep, WindowStep
 from fluvial.plan.planned import PlannedRekey
 from fluvial.plan.previews import previews_in
-from fluvial.plan.steps import AlertStep, CopyRowsStep, WindowStep
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.gate import OutputGate
 from fluvial.stream_apps.operators.alerts.corrections.messages import requests_with_fields
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
+from fluvial.stream_apps.operators.flush import Destination, Flush, FlushReason
 from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput
 from fluvial.stream_apps.operators.windows.forgetting import KeyForgetting
@@ -25,7 +26,7 @@ from fluvial.stream_apps.operators.windows.late_events import late_events
 from fluvial.stream_apps.operators.windows.previews import Previews
 from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
 from fluvial.stream_apps.operators.windows.row_selection import live_corrections, new_selection
-from fluvial.stream_apps.validation import Rejection, take_batch
+from fluvial.stream_apps.validation import Rejection
 
 _NEWEST_COPIES = "newest_copies"
 _REPAIRS = "repairs"

@@ -8,15 +8,15 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.columns import concat_columns, longs, repeat_text
 from fluvial.columnar.records import I64, Column, EventColumns, take_columns
-from fluvial.engine.layout import EVENT, NO_TIME
-from fluvial.engine.snapshots import State, part_of, with_prefix
+from fluvial.engine.layout import NO_TIME
 from fluvial.engine.stored_columns import compact, restore_columns, store_columns
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_ROW, UPSTREAM_VERSION
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
+from fluvial.stream_apps.operators.selection import reject_invalid_events
 from fluvial.stream_apps.repair.ranges import combine
 from fluvial.stream_apps.repair.versions import PREVIEW
-from fluvial.stream_apps.validation import reject_invalid_events
 
 _OFFSET = "preview__offset"
 # Outdated records are dropped when there are this many more than after the last time, or twice as many.

@@ -7,10 +7,9 @@ import numpy as np
 
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import RecordColumns
-from fluvial.engine.layout import EVENT, FILTERED
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_VERSION
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.repair.versions import RETRACTION, is_correction
 

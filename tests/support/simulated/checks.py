@@ -3,9 +3,10 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fluvial.declare.alert_rules import ALERTS_TOPIC, AlertRule, Silence
+from fluvial.declare.alert_rules import AlertRule, Silence
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.pipelines import Pipeline
-from fluvial.plan.steps import CopyStep
+from fluvial.plan.pipeline_steps import CopyStep
 from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import PARTITIONS
 from fluvial.verify.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence

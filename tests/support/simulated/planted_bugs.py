@@ -16,7 +16,6 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.engine.accumulators.plain import PlainAccumulator
 from fluvial.engine.aligned_windows import AlignedWindows
 from fluvial.engine.layout import ADD, NO_TIME
-from fluvial.engine.snapshots import stored_field
 from fluvial.engine.windows import Aggregation
 from fluvial.log.versions import MAX_OFFSET
 from fluvial.sinks import app as sink_app
@@ -25,6 +24,7 @@ from fluvial.sinks import tables
 from fluvial.sinks.app import Sink
 from fluvial.sinks.rows import RowTimestamps, group_keys
 from fluvial.stream_apps import worker
+from fluvial.stream_apps.checkpoints.snapshots import stored_field
 from fluvial.stream_apps.operators.alerts.corrections import pending as pending_alerts
 from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorrections
 from fluvial.stream_apps.operators.alerts.operator import RowRule, SilenceRule

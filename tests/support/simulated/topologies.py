@@ -6,8 +6,9 @@ from functools import cache
 from pathlib import Path
 
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import SECOND_MS
-from fluvial.declare.pipelines import Declaration, Pipeline, Rekey
+from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.tables import Table
 from fluvial.declare.topics import Topic
 from fluvial.declare.windows import Hopping, Session, Tumbling

@@ -9,7 +9,7 @@ import pytest
 from fluvial.alerts import check
 from fluvial.alerts.check import _SeriesOrigin, check_alerts
 from fluvial.declare.alert_rules import AlertRule, Threshold
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.query import TimeRange
 from fluvial.stream_apps.shipped import DECLARATION

@@ -9,7 +9,7 @@ from aiokafka import TopicPartition as Assigned
 from aiokafka.protocol.commit import OffsetFetchRequest, OffsetFetchResponse_v3
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.settings import AlertSettings
 from fluvial.transport.alert_consumer import AlertConsumer, PendingAlert
 from support.mock_kafka import MockKafka, mock_kafka

@@ -34,7 +34,7 @@ from fluvial.alerts.delivery import (
     signature,
 )
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.declare.alert_rules import ALERT
+from fluvial.declare.alerts import ALERT
 from fluvial.errors import PublishError, TransportError
 from fluvial.settings import AlertSettings, KafkaSettings
 from fluvial.transport.alert_consumer import AlertConsumer, PendingAlert

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import SCHEMA_DIR, StaticSchemas, load_schema
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.tables import Table
 from fluvial.errors import PipelineError, SchemaError, SettingsError
 from fluvial.plan.graph import Catalog

@@ -11,10 +11,10 @@ from fluvial.engine.accumulators import UNUSED_TEXTS
 from fluvial.engine.layout import fields
 from fluvial.engine.open_windows import OUT_ROWS
 from fluvial.engine.session_windows import FEWEST_STEPS
-from fluvial.engine.snapshots import SnapshotBuffer, load_table, store_table
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, load_table, store_table
 from fluvial.verify.oracle.oracle import Record, run
 from support.engine import batch_of, run_batches
 

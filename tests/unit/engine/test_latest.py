@@ -29,12 +29,12 @@ from fluvial import (
 from fluvial.correct.replay.drivers.choice import new_driver
 from fluvial.correct.replay.drivers.task import ReplayTask
 from fluvial.correct.replay.ranges import WindowRange
-from fluvial.engine.flush import Flush, FlushReason
-from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import Deployment, encoded
 from fluvial.transport.dead_letters import DeadLetterLimit

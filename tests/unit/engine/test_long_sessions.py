@@ -22,10 +22,10 @@ from fluvial import (
 from fluvial.declare.tables import Table
 from fluvial.declare.topics import READINGS
 from fluvial.engine import session_windows
-from fluvial.engine.snapshots import arrays_of
 from fluvial.engine.windows import Aggregation
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.verify.oracle.oracle import Oracle, Record
 from support.engine import batch_of, rows_of
 from support.seeds import split_seeds

@@ -12,8 +12,9 @@ from fluvial.plan import passes, planner, plans
 from fluvial.plan.drafts import Placement
 from fluvial.plan.fingerprints import rekey_fingerprint
 from fluvial.plan.graph import Catalog
+from fluvial.plan.pipeline_steps import AlertStep, CopyEventsStep, CopyRowsStep, JoinInputStep, JoinStep, WindowStep
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.plan.steps import AlertStep, CopyEventsStep, CopyRowsStep, JoinInputStep, JoinStep, Step, WindowStep
+from fluvial.plan.steps import Step
 from support.joins import HOUR, ORDERS, PAYMENTS, START, STORE_HOUR, UNPAID, declare
 
 STORES = Pipeline(ORDERS, key="store", window=Tumbling(HOUR), table="stores")

@@ -23,8 +23,9 @@ from fluvial.correct.replay.arrow_rows import plain_table
 from fluvial.correct.replay.comparison import compare_rows
 from fluvial.correct.replay.ranges import WindowRange
 from fluvial.correct.replay.side_comparison import SideTableComparison
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.pipelines import AGGREGATES, Declaration, Pipeline
+from fluvial.declare.pipelines import AGGREGATES, Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Hopping
 from fluvial.plan.graph import Catalog

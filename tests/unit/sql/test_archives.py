@@ -13,7 +13,7 @@ from fluvial.archive.reader import ArchiveError
 from fluvial.archive.writer import PartitionWriter, RowFormat
 from fluvial.columnar.arrow import UTC_MS
 from fluvial.columnar.records import RecordColumns, Spans
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.query.tables import describe_view
 from fluvial.settings import CassandraSettings, Settings, SqlSettings

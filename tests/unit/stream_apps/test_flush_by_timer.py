@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial import Declaration
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.engine.windows import Aggregation
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.verify.oracle.comparison import bits
 from fluvial.verify.oracle.oracle import run
 from support.engine import batch_of, rows_of

@@ -14,7 +14,7 @@ from fluvial.correct.replay.ranges import ALL_PARTITIONS, WindowRange
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.operators.windows import forgetting
 from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.operators.windows.repair import forgotten_keys

@@ -13,8 +13,9 @@ from fluvial.columnar.records import Column, EventColumns, take
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.engine import layout
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.windows import Aggregation
 from fluvial.producers.ticks import NO_TICK, completion_ticks
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.copy.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.operators.protocol import Copies, Flow, StageOutput
 from fluvial.stream_apps.shipped import HASHTAG_COUNTS, POSTS_BY_HASHTAG, POSTS_BY_NETWORK

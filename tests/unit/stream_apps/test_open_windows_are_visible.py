@@ -10,11 +10,11 @@ import pytest
 from fluvial import Count, Declaration, Distinct, Hopping, Increase, Mean, Pipeline, Session, Sum, Top, Tumbling
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
 from fluvial.declare.topics import READINGS
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.fingerprints import pipeline_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.previews import previews_in
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from support.aggregates import MEASURES, measures, write_schema
 from support.engine import rows_of
 from support.repairs import SteppedWorker, assert_same_tables, in_order

@@ -11,12 +11,12 @@ import pytest
 
 from fluvial import Count, Declaration, Increase, Pipeline, Quantile, Session, Sum
 from fluvial.columnar.columns import longs, repeat_text
+from fluvial.columnar.keys import as_key_text
 from fluvial.columnar.records import I64, Doubles, EventColumns
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS
 from fluvial.declare.topics import READINGS
-from fluvial.engine.keys import as_key_text
-from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.stages import Stages, fetch

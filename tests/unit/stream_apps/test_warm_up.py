@@ -11,7 +11,7 @@ SCRIPT = """
 import gc, random, sys
 import numpy as np
 from numba.core.registry import CPUDispatcher
-from fluvial.engine.flush import Flush, FlushReason
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.plan.graph import Catalog
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.transport.dead_letters import DeadLetterLimit
@@ -19,7 +19,7 @@ from fluvial.columnar.records import RecordColumns
 from fluvial.stream_apps.encoding import encode_output, EncodedColumns
 from fluvial.cli.init import compile_code
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.engine.snapshots import arrays_of, blocks_of
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of, blocks_of
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import Deployment

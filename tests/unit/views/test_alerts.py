@@ -6,9 +6,9 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.api.access import series_by_id
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.views.alert_timing import AlertTimer
 from fluvial.stream_apps.operators.views.marks import AlertMark
 from fluvial.testing import run

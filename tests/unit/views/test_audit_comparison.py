@@ -5,9 +5,8 @@ import pyarrow as pa
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
 from fluvial.plan.views.database import open_database
-from fluvial.verify.audit.log import RowSelection
+from fluvial.verify.audit.options import RowSelection, WindowStarts
 from fluvial.verify.audit.view_comparison import ViewComparison
-from fluvial.verify.oracle.recompute import WindowStarts
 
 ORDERS = "CREATE TABLE orders (id BIGINT PRIMARY KEY, key VARCHAR, amount DOUBLE);"
 TOTALS = "SELECT key, sum(amount) AS total FROM orders GROUP BY ALL"

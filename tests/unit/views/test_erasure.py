@@ -5,8 +5,8 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Declaration
-from fluvial.engine.snapshots import Immutable, arrays_of
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, arrays_of
 from fluvial.stream_apps.operators.views.marks import ERASURE_HEADER, ErasureMark, mark_record
 from fluvial.testing.memory import Deployment, MemoryWorker
 from fluvial.transport.publisher import ProducerRecord

@@ -2,13 +2,13 @@
 
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.plan.graph import Catalog
 from fluvial.provision.rights import service_rights
 from fluvial.run.ticker import live_topics
 from fluvial.settings import settings_from
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.dead_letters import DeadLetterLimit

@@ -8,7 +8,7 @@ from fluvial.avro.encoder import Encoder
 from fluvial.columnar.arrow import KeyTextError
 from fluvial.columnar.view_layout import EXACT, ViewLayout, carrier_type
 from fluvial.columnar.view_rows import cells_to_fields, fields_to_cells, restore_rows, store_keys, store_rows
-from fluvial.declare.pipelines import Declaration
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.views import SqlColumn, SqlTable, View
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog

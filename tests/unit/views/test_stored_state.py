@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from fluvial.declare.pipelines import Declaration
-from fluvial.engine.flush import Flush, FlushReason
+from fluvial.declare.declaration import Declaration
 from fluvial.errors import CheckpointError
 from fluvial.plan.views.nodes import Access
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.views import segments
 from fluvial.stream_apps.operators.views.changes import measure_rows
 from fluvial.stream_apps.operators.views.hashing import hash_rows, positions_of

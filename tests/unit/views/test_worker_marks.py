@@ -8,9 +8,9 @@ import pytest
 from faust.types import TP
 
 from fluvial import Declaration
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.settings import KafkaSettings, WorkerSettings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage_factory import StageFactory

@@ -15,13 +15,13 @@ from fluvial.archive.events import column_name
 from fluvial.archive.locations import storage_at
 from fluvial.archive.reader import RECORDS, Place, open_file
 from fluvial.archive.rewriting import locked_files, rewrite_file, row_groups
+from fluvial.avro.fields import field_kind, without_null
 from fluvial.correct.erase.archives import read_content
 from fluvial.correct.erase.remaining import UNTIL_DELETED, Found, Remaining
 from fluvial.correct.erase.topics import Subject, upstream_topics
 from fluvial.declare.joins import RIGHT_PREFIX
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.row_schemas import field_kind, without_null
 from fluvial.settings import Settings
 from fluvial.transport.erased import NOTHING_ERASED, ErasedWindows, store_erased
 

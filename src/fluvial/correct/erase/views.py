@@ -25,7 +25,7 @@ from fluvial.correct.erase.topics import RecordMatcher, Subject
 from fluvial.correct.erase.view_columns import id_columns_of_view, list_computed_keys
 from fluvial.correct.erase.view_history import erase_history, open_history
 from fluvial.correct.erase.view_tables import SubjectView
-from fluvial.declare.alert_rules import ALERTS_TOPIC
+from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.log.sources import TopicSource, log_extent
 from fluvial.plan.graph import Catalog

@@ -9,11 +9,13 @@ from fluvial.correct.rebuild.steps import writer_of
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.plan.descriptions import DIGEST, SELECT_OF, declaration_digest, describe_pipeline, describe_view
+from fluvial.plan.descriptions import declaration_digest, describe_pipeline
+from fluvial.plan.digests import DIGEST, SELECT_OF
 from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint, rule_fingerprint
+from fluvial.plan.pipeline_steps import reader_of
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
-from fluvial.plan.steps import reader_of
+from fluvial.plan.views.descriptions import describe_view
 from fluvial.plan.views.duckdb_version import describe_duckdb_change
 from fluvial.plan.views.planned import PlannedView
 from fluvial.transport.deployment import Rebuild

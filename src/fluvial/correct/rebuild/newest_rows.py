@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 import numpy as np
 
 from fluvial.avro.decoder import Decoder
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import I64, RecordColumns, before_offset
-from fluvial.engine.keys import key_spans
 from fluvial.log.sources import LogSource
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.sinks.rows import result_timestamps

@@ -11,19 +11,19 @@ import pyarrow.compute as pc
 from fluvial.alerts.check import publish_alerts
 from fluvial.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.avro.encoder import Encoder
+from fluvial.avro.fields import RecordSchema
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import Column
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows, numbers
 from fluvial.correct.replay.arrow_rows import as_columns
 from fluvial.correct.replay.ranges import WindowRange
+from fluvial.declare.alerts import WITHDRAWN
 from fluvial.log.versions import MAX_OFFSET
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
-from fluvial.plan.row_schemas import RecordSchema
 from fluvial.settings import Settings
 from fluvial.stream_apps.encoding import encode_deletions
 from fluvial.stream_apps.operators.alerts.corrections.messages import request_records
-from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import Rebuild
 from fluvial.transport.publisher import Publisher

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 
 from fluvial.avro.decoder import Decoder
+from fluvial.columnar.hashing import Interner
 from fluvial.columnar.records import I64, before_offset
 from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.engine.hashing import Interner
 from fluvial.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan

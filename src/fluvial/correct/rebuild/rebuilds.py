@@ -11,7 +11,8 @@ from fluvial.correct.rebuild.reach import Cut, Reach, ReachFinder, cut_of_rows, 
 from fluvial.correct.rebuild.steps import Step, plan_steps
 from fluvial.correct.rebuild.stored_rows import LATEST_MS, StoredRows
 from fluvial.log.sources import ArchiveSource, TopicSource
-from fluvial.plan.descriptions import DIGEST, declaration_digest
+from fluvial.plan.descriptions import declaration_digest
+from fluvial.plan.digests import DIGEST
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey

@@ -11,7 +11,7 @@ from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.changes import Change
 from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.log.bounds import read_logs
-from fluvial.plan.descriptions import SELECT_OF
+from fluvial.plan.digests import SELECT_OF
 from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.transport.deployment import Rebuild

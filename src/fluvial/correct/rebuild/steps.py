@@ -3,9 +3,9 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
+from fluvial.plan.pipeline_steps import reader_of
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import lineage
-from fluvial.plan.steps import reader_of
 
 
 @dataclass(frozen=True, slots=True)

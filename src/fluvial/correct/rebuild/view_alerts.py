@@ -8,10 +8,10 @@ import pyarrow.compute as pc
 
 from fluvial.alerts.stored import TABLE
 from fluvial.correct.rebuild.stored_rows import StoredRows
+from fluvial.declare.alerts import WITHDRAWN
 from fluvial.log.versions import MAX_OFFSET
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.operators.alerts.operator import WITHDRAWN
 from fluvial.stream_apps.operators.views.alerts import Alert
 from fluvial.stream_apps.operators.views.hashing import hash_rows
 from fluvial.stream_apps.operators.views.marks import AlertMark

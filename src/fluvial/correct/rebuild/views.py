@@ -14,7 +14,7 @@ from fluvial.correct.rebuild.compare import describe_changes, has_state, view_ch
 from fluvial.correct.rebuild.copies import PlanSources
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
 from fluvial.parsing.timestamps import iso_from_ms
-from fluvial.plan.descriptions import SELECT_OF
+from fluvial.plan.digests import SELECT_OF
 from fluvial.plan.views.planned import PlannedView
 from fluvial.provision.alterations import compare_table
 from fluvial.provision.retention import find_short_retentions

@@ -5,8 +5,8 @@ import numpy as np
 from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.correct.replay.plan import ReplayPlan
-from fluvial.engine.windows import StageBatch
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.lookup.enrichment import Enrichment
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.operators.windows.row_selection import Corrections, live_corrections, new_selection

@@ -20,7 +20,7 @@ from fluvial.diagnostics.progress import ReportProgress, no_report
 from fluvial.log.replays import DONE, READING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.graph import Catalog
-from fluvial.plan.steps import reader_of
+from fluvial.plan.pipeline_steps import reader_of
 from fluvial.settings import Settings
 from fluvial.stream_apps.operators.windows.operator import exported_states
 from fluvial.stream_apps.repair.protocol import Correction

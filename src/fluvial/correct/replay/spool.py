@@ -12,10 +12,10 @@ import pyarrow as pa
 
 from fluvial.columnar.arrow_columns import spans_from_arrow
 from fluvial.columnar.columns import repeat_text
+from fluvial.columnar.hashing import Interner
 from fluvial.columnar.records import I64, Column, Spans
 from fluvial.columnar.strings import joined
 from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows
-from fluvial.engine.hashing import Interner
 from fluvial.log.replays import ReplayError
 from fluvial.plan.planned import PlannedPipeline
 

@@ -10,6 +10,7 @@ from fluvial.aggregates import Aggregate, Count, OrderedAggregate, Top
 from fluvial.aggregates.base import SketchAggregate
 from fluvial.aggregates.named import NamedAggregates
 from fluvial.columnar.columns import longs, repeat_text
+from fluvial.columnar.hashing import Interner
 from fluvial.columnar.records import I64, Column, Mask
 from fluvial.declare.windows import Window
 from fluvial.engine.accumulators.base import Accumulator, Context, Extent, Inputs, state_key
@@ -17,9 +18,8 @@ from fluvial.engine.accumulators.ordered import OrderedAccumulator
 from fluvial.engine.accumulators.plain import PlainAccumulator
 from fluvial.engine.accumulators.rankings import RankingAccumulator
 from fluvial.engine.accumulators.sketches import SketchAccumulator
-from fluvial.engine.hashing import Interner
-from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.tape import Tape
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 
 # So many texts that no state has any more are always tolerated.
 UNUSED_TEXTS = 4_096

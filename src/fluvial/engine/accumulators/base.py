@@ -12,15 +12,16 @@ from numpy.typing import NDArray
 from fluvial.aggregates.base import Aggregate, FieldHash, FieldPresence, FieldValue, SketchAggregate
 from fluvial.aggregates.named import state_column
 from fluvial.columnar.columns import repeat_text
+from fluvial.columnar.hashing import Interner, hash_spans
+from fluvial.columnar.record_arrays import Table, mapped
 from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans
 from fluvial.declare.windows import Window
 from fluvial.engine.accumulators.methods import MethodKernel, method_kernel, names_used_by, template_name
-from fluvial.engine.hashing import Interner, hash_spans
-from fluvial.engine.layout import Table, enlarged, grown, mapped
+from fluvial.engine.layout import enlarged, grown
 from fluvial.engine.regions import ranges
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
 from fluvial.errors import PipelineError
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 
 # What a `FieldValue` is, as checkpoints have it. It is unknown before the first batch.
 UNKNOWN_VALUE, DOUBLE_VALUE, LONG_VALUE, TEXT_VALUE = range(4)

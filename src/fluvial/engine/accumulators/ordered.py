@@ -14,27 +14,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates.base import Aggregate
+from fluvial.columnar.record_arrays import Table, mapped
 from fluvial.columnar.records import I64, Column, Mask
 from fluvial.compiling import inlined, internal, non_negative, prefetch
 from fluvial.declare.windows import Window
 from fluvial.engine.accumulators.base import Context, Extent, Inputs, RecordAccumulator
 from fluvial.engine.accumulators.methods import template_name
-from fluvial.engine.layout import (
-    ADD,
-    AHEAD_STEPS,
-    CLOSE,
-    FOREVER,
-    READING,
-    SKIP,
-    SMALLEST_CLASS,
-    Table,
-    fields,
-    grown,
-    mapped,
-)
+from fluvial.engine.layout import ADD, AHEAD_STEPS, CLOSE, FOREVER, READING, SKIP, SMALLEST_CLASS, fields, grown
 from fluvial.engine.regions import Regions, allocate, copy_region, free_region, has_room, ranges, release
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.engine.tape import Tape
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 
 # Two states of each key only save time: `before` has passed its first readings, and `inside` those up to some point of
 # the window that starts at `inside_start`. A number of 0 readings means that the state has to be computed again.

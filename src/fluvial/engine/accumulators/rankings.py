@@ -8,14 +8,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates.top import Top
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.compiling import inlined, internal, kernel
 from fluvial.engine.accumulators.base import Accumulator, Context, Extent, Inputs, intern, present, selected, texts_of
-from fluvial.engine.layout import ADD, CLOSE, SKIP, STEP, Table, enlarged, fields, grown, no_places
+from fluvial.engine.layout import ADD, CLOSE, SKIP, STEP, enlarged, fields, grown, no_places
 from fluvial.engine.regions import NO_ENTRY, Regions, entry_of, has_room, places_of, release
-from fluvial.engine.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.engine.tape import Tape
 from fluvial.errors import PipelineError
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 
 # `slots`: how many items have ever had a slot at the same time; `free`: how many of these slots are free.
 COUNTERS = fields("slots free steps rows")

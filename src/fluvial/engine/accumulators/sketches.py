@@ -7,14 +7,15 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates.base import NEW_ENTRIES, Aggregate
+from fluvial.columnar.record_arrays import Table, as_words
 from fluvial.columnar.records import I64, Column
 from fluvial.compiling import inlined, internal, non_negative, prefetch
 from fluvial.engine.accumulators.base import Context, Extent, Inputs, RecordAccumulator, adding_method
 from fluvial.engine.accumulators.methods import template_name
-from fluvial.engine.layout import ADD, AHEAD_STEPS, CLOSE, ENTRY, SKIP, Table, as_words
+from fluvial.engine.layout import ADD, AHEAD_STEPS, CLOSE, ENTRY, SKIP
 from fluvial.engine.regions import NO_ENTRY, Regions, has_room, places_of, ranges, release, sort_by
-from fluvial.engine.snapshots import SnapshotBuffer, State
 from fluvial.engine.tape import Tape
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 
 CACHE_LINE = 64
 locate = add_event = merge_state = result_of = template_name

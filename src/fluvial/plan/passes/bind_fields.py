@@ -6,20 +6,14 @@ Output: integer_keys=("floor",), and the lookup has key_type="long"
 
 from dataclasses import replace
 
+from fluvial.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.declare.lookups import Lookup
 from fluvial.errors import SchemaError
 from fluvial.plan.checks import KEYS, NUMBERS, SCALARS, check_kind, check_time
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.passes.check_series import find_inputs
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.row_schemas import (
-    RecordSchema,
-    check_aggregates,
-    field_kind,
-    field_type,
-    readable_fields,
-    selected_schema,
-)
+from fluvial.plan.row_schemas import check_aggregates, selected_schema
 
 
 def bind_fields(graph: GraphDraft, draft: PipelineDraft) -> None:

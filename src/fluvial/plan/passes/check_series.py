@@ -15,13 +15,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.aggregates import Increase, OrderedAggregate, Surprise, TimeWeightedMean
+from fluvial.avro.fields import RecordSchema, field_kind, field_type
 from fluvial.declare.external import METRIC, UNIT
 from fluvial.declare.functions import EventFunction
 from fluvial.declare.topics import READINGS, Topic
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, selected_schema
+from fluvial.plan.row_schemas import selected_schema
 
 _GUIDE = "docs/reference/pipelines.md#tariffs-and-shifts"
 _DTYPES: dict[str, type] = {"text": np.str_, "number": np.float64}

@@ -8,12 +8,13 @@ import re
 from dataclasses import replace
 
 from fluvial.aggregates import Count, Max, Mean, Min, StdDev, Sum
+from fluvial.avro.fields import RecordSchema
 from fluvial.declare.defaults import is_default
 from fluvial.errors import PipelineError
 from fluvial.plan.checks import find_repeated
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.row_schemas import RecordSchema, result_schema
+from fluvial.plan.row_schemas import result_schema
 
 # Valid as the name of a Cassandra table, of an Avro record and in that of a topic.
 _TABLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")

@@ -6,13 +6,13 @@ Output: both topics → "fluvial.paid.join" by order_id → "fluvial.paid.repart
 
 from dataclasses import replace
 
+from fluvial.avro.fields import field_kind, field_type
 from fluvial.declare.joins import RIGHT_PREFIX, Join
 from fluvial.declare.topics import Topic
 from fluvial.plan.checks import check_rekey
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.join_schemas import copies_schema, copyable_fields
 from fluvial.plan.planned import JoinSide, PlannedJoin, PlannedPipeline
-from fluvial.plan.row_schemas import field_kind, field_type
 
 
 def join_streams(graph: GraphDraft, draft: PipelineDraft) -> None:

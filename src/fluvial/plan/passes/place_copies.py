@@ -7,7 +7,7 @@ Output: on "readings", a CopyEventsStep to "fluvial.sites.repartition"
 from collections.abc import Iterator
 
 from fluvial.plan.drafts import Placement, Workload
-from fluvial.plan.steps import CopyEventsStep
+from fluvial.plan.pipeline_steps import CopyEventsStep
 
 
 def place_copies(workload: Workload) -> Iterator[Placement]:

@@ -7,7 +7,7 @@ Output: a JoinStep on "fluvial.paid.join", and a JoinInputStep on each of "order
 from collections.abc import Iterator
 
 from fluvial.plan.drafts import Placement, Workload
-from fluvial.plan.steps import JoinInputStep, JoinStep
+from fluvial.plan.pipeline_steps import JoinInputStep, JoinStep
 
 
 def place_joins(workload: Workload) -> Iterator[Placement]:

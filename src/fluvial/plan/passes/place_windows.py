@@ -7,7 +7,7 @@ Output: on "readings", a WindowStep followed by a CopyRowsStep and an AlertStep;
 from collections.abc import Iterator
 
 from fluvial.plan.drafts import Placement, Workload
-from fluvial.plan.steps import AlertStep, CopyRowsStep, WindowStep
+from fluvial.plan.pipeline_steps import AlertStep, CopyRowsStep, WindowStep
 
 
 def place_windows(workload: Workload) -> Iterator[Placement]:

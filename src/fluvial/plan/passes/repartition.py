@@ -9,11 +9,12 @@ Output: source="fluvial.sites.repartition", where=None, and a rekey with key=("s
 
 from dataclasses import replace
 
+from fluvial.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.declare.topics import Topic
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.previews import preview_interval
-from fluvial.plan.row_schemas import RecordSchema, field_kind, field_type, readable_fields, selected_schema
+from fluvial.plan.row_schemas import selected_schema
 
 
 def repartition(graph: GraphDraft, draft: PipelineDraft) -> None:

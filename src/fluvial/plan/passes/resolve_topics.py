@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from fluvial.avro.fields import RecordSchema, field_type
 from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.declare.event_schemas import declared_schemas
 from fluvial.declare.external import METRIC, UNIT, VALUE, External
@@ -19,7 +20,6 @@ from fluvial.errors import PipelineError, SchemaError
 from fluvial.plan.checks import KEYS, SCALARS, check_kind, check_time
 from fluvial.plan.drafts import GraphDraft, names_its_event, sources_of
 from fluvial.plan.record_keys import choose_record_key
-from fluvial.plan.row_schemas import RecordSchema, field_type
 
 
 def resolve_topics(graph: GraphDraft) -> None:

@@ -153,7 +153,7 @@ class PlannedView:
 class ViewStep(Step):
     """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
 
-    operator = "views.operator:ViewOperator"
+    operator = "operators.views.operator:ViewOperator"
     view: PlannedView
     place: str
 

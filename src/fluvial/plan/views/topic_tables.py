@@ -2,10 +2,10 @@
 
 import re
 
+from fluvial.avro.fields import RecordSchema
 from fluvial.avro.sql_types import TIMESTAMPTZ
 from fluvial.declare.topics import Topic
 from fluvial.declare.views import SqlColumn, SqlTable
-from fluvial.plan.row_schemas import RecordSchema
 from fluvial.plan.views.table_schemas import schema_columns
 
 

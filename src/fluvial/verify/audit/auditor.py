@@ -38,14 +38,8 @@ from fluvial.verify.audit.ledger import (
     compare_with_oracle,
     read_ledger,
 )
-from fluvial.verify.audit.log import (
-    AuditReader,
-    Recomputed,
-    RowAuditOptions,
-    RowSelection,
-    SideTopicOffsets,
-    SourceRecompute,
-)
+from fluvial.verify.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
+from fluvial.verify.audit.options import RowAuditOptions, RowSelection, WindowStarts
 from fluvial.verify.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
 from fluvial.verify.audit.view_results import AuditedView
 from fluvial.verify.oracle.comparison import (
@@ -60,7 +54,6 @@ from fluvial.verify.oracle.comparison import (
     plain,
 )
 from fluvial.verify.oracle.from_kafka import parse
-from fluvial.verify.oracle.recompute import WindowStarts
 from fluvial.verify.oracle.split_windows import CombiningReplay, WindowPart
 
 if TYPE_CHECKING:

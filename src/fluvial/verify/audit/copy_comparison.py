@@ -21,8 +21,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.avro.decode_kernel import FRAME
+from fluvial.columnar.hashing import hash_spans
 from fluvial.columnar.records import I64, Mask, RecordColumns, Spans
-from fluvial.engine.hashing import hash_spans
 from fluvial.errors import AuditError
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.producers.external.copier import TRANSACTION_SECONDS

@@ -23,6 +23,7 @@ from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.transport.groups import GroupPosition
 from fluvial.verify.audit.ledger import SideTopicCount
+from fluvial.verify.audit.options import RowSelection, WindowStarts
 from fluvial.verify.oracle.from_kafka import (
     KafkaMessage,
     RegistryUnreachableError,
@@ -32,7 +33,7 @@ from fluvial.verify.oracle.from_kafka import (
     read_messages,
     unframed,
 )
-from fluvial.verify.oracle.recompute import Recompute, Sample, Values, WindowStarts, every_key
+from fluvial.verify.oracle.recompute import Recompute, Sample, Values, every_key
 
 PartitionId = tuple[str, int]
 
@@ -199,26 +200,6 @@ class AuditReader:
 
 
 REPORT_RECORDS = 256
-
-
-@dataclass(frozen=True, slots=True)
-class RowSelection:
-    """The rows to audit: of all keys or of ``sample`` keys chosen by ``seed``, with windows in ``span``."""
-
-    sample: int | None = None
-    seed: int = 0
-    span: WindowStarts = field(default_factory=WindowStarts)
-
-
-@dataclass(frozen=True, slots=True)
-class RowAuditOptions:
-    """Options for comparing rows: which ones, how to read them, how many differences to report, how long to wait."""
-
-    selection: RowSelection = field(default_factory=RowSelection)
-    consistency: str = "LOCAL_QUORUM"
-    replicas: bool = False
-    limit: int = 20
-    wait_seconds: float = 30.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,9 +18,9 @@ import numpy as np
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import CassandraError, connected
+from fluvial.columnar.hashing import Interner
 from fluvial.correct.replay.plan import first_complete_time
 from fluvial.correct.replay.ranges import overlapping_windows
-from fluvial.engine.hashing import Interner
 from fluvial.engine.layout import NO_TIME
 from fluvial.engine.windows import stored_keys
 from fluvial.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords

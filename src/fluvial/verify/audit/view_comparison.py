@@ -13,7 +13,7 @@ import pyarrow as pa
 from fluvial.columnar.view_layout import carrier_type
 from fluvial.plan.views.database import quote_name, quote_text
 from fluvial.plan.views.planned import PlannedView
-from fluvial.verify.audit.log import RowSelection
+from fluvial.verify.audit.options import RowSelection
 from fluvial.verify.audit.view_results import ViewDifference
 from fluvial.verify.view_reference import Row, RowDifference, ViewReference, compare_rows, list_rows
 

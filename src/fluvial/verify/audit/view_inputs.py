@@ -9,13 +9,13 @@ from fluvial.avro.decoder import Decoder
 from fluvial.columnar.records import before_offset
 from fluvial.declare.views import SqlTable
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
-from fluvial.engine.layout import EVENT
 from fluvial.log.bounds import Log, read_logs
 from fluvial.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.views.decoding import events_to_arrow
 from fluvial.stream_apps.validation import validate_records
 from fluvial.transport.deployment import APPLY_HINT

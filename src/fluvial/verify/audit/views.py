@@ -36,7 +36,7 @@ from fluvial.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.transport.erased import read_marked_fields
 from fluvial.transport.groups import GroupProgress, Patience
 from fluvial.verify.audit.ledger import has_published
-from fluvial.verify.audit.log import RowAuditOptions
+from fluvial.verify.audit.options import RowAuditOptions
 from fluvial.verify.audit.view_comparison import ViewComparison
 from fluvial.verify.audit.view_inputs import TableInput
 from fluvial.verify.audit.view_results import AuditedView, ViewDifference

@@ -4,13 +4,13 @@ A sample has the same keys for the same seed. It is found in one pass, without k
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
 from hashlib import blake2b
 from heapq import heappush, heapreplace
 from typing import Any
 
 from fluvial.declare.windows import Session, Window
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.verify.audit.options import WindowStarts
 from fluvial.verify.oracle.aggregates import add_readings
 from fluvial.verify.oracle.oracle import Instant, Key, OpenWindow, Oracle, Record, Row, is_preview
 from fluvial.verify.oracle.repaired import RepairedRows
@@ -20,17 +20,7 @@ from fluvial.verify.oracle.windows import covering
 Values = tuple[Any, ...]
 # Offset, event time, event, identity.
 Member = tuple[int, int, Event, Any]
-
-
-@dataclass(frozen=True, slots=True)
-class WindowStarts:
-    """The windows to check: those that start at ``begin`` or later, and before ``end`` (epoch ms; None: no limit)."""
-
-    begin: int | None = None
-    end: int | None = None
-
-    def __contains__(self, start: int) -> bool:
-        return (self.begin is None or self.begin <= start) and (self.end is None or start < self.end)
+_ALL_WINDOWS = WindowStarts()
 
 
 def every_key(values: Values) -> bool:
@@ -54,7 +44,7 @@ class Recompute(Oracle):
         max_ahead_ms: int = 300_000,
         generation: int = 0,
         wants: Callable[[Values], bool] = every_key,
-        span: WindowStarts = WindowStarts(),
+        span: WindowStarts = _ALL_WINDOWS,
         replayed: Sequence[WindowStarts] = (),
         has_repairs: bool = False,
     ) -> None:

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 
 from fluvial.declare.windows import Session
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.verify.audit.options import WindowStarts
 from fluvial.verify.oracle.oracle import Row
-from fluvial.verify.oracle.recompute import Member, Recompute, Values, WindowStarts
+from fluvial.verify.oracle.recompute import Member, Recompute, Values
 
 # The source partition of rows that combine all partitions.
 ALL_PARTITIONS = -1

@@ -15,15 +15,14 @@ from typing import Any
 import numpy as np
 
 from fluvial.columnar.columns import spans_from_strings
+from fluvial.columnar.hashing import hash_spans
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import EARLIEST_MS, I64, Column, Longs, RecordColumns, Spans
 from fluvial.declare.alert_rules import Silence
-from fluvial.engine.hashing import hash_spans
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.alerts.state import ALERT_ROW, AlertRows
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER, header_values
 
@@ -83,7 +82,7 @@ Message = Request | Answer
 
 
 def key_hashes(key_columns: Sequence[Spans]) -> I64:
-    """Return a hash of each key; the columns are those of `fluvial.engine.keys.key_spans`."""
+    """Return a hash of each key; the columns are those of `fluvial.columnar.keys.key_spans`."""
     hashes = np.zeros(len(key_columns[0]), np.uint64)
     for column in key_columns:
         hashes = hashes * _ODD + hash_spans(column)

@@ -11,8 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import as_records, as_words
 from fluvial.columnar.records import I64
-from fluvial.engine.layout import NO_TIME, as_records, as_words, fields
+from fluvial.engine.layout import NO_TIME, fields
 from fluvial.stream_apps.operators.alerts.corrections.messages import Answer
 from fluvial.stream_apps.operators.alerts.kernels import FinalRows, Rule, RuleState
 from fluvial.stream_apps.operators.alerts.state import ALERT_ROW, AlertRows, evaluate_rows, state_of_key

@@ -2,9 +2,9 @@
 
 import numpy as np
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import Mask, RecordColumns
-from fluvial.engine.layout import EVENT, Table
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.windows.repair.job import WindowJob
 from fluvial.stream_apps.operators.windows.repair.pending import (
     MOST_ENTRIES,

@@ -13,11 +13,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import values_of
+from fluvial.columnar.record_arrays import Table, as_records, as_words
 from fluvial.columnar.records import I64, Mask
 from fluvial.engine.accumulators.ordered import OrderedAccumulator
-from fluvial.engine.layout import Table, as_records, as_words, fields
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.engine.layout import fields
 from fluvial.engine.windows import Aggregated, Aggregation
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes, find
 
 # The words of the states follow these fields. `key` is a hash.

@@ -11,9 +11,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
-from fluvial.engine.layout import NO_TIME, Table, fields
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.engine.layout import NO_TIME, fields
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.repair.ranges import KeyTimes, find
 
 # Some events of the key with this hash: all are before the time `closed_through`, and at or after `offset`.

@@ -5,10 +5,10 @@ from dataclasses import dataclass
 import numpy as np
 
 from fluvial.columnar.columns import values_of
+from fluvial.columnar.keys import key_spans
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import Table
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.selection import Selection
 from fluvial.stream_apps.operators.windows.repair.lookup_changes import EnrichmentHistory
 from fluvial.stream_apps.operators.windows.row_selection import new_selection

@@ -11,14 +11,14 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.engine.layout import Table, fields
-from fluvial.engine.snapshots import SnapshotBuffer, State, load_table, store_table
-from fluvial.engine.windows import StageBatch
+from fluvial.columnar.record_arrays import Table
+from fluvial.engine.layout import fields
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
+from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookup.enrichment import Enrichment, LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.windows.repair.pending import EntryKind, blank_entries
 from fluvial.stream_apps.repair.ranges import ENDLESS
-from fluvial.stream_apps.validation import take_batch
 
 # The mark at `offset` has replaced the `position` of a `lookup`, at which events through the time `last` were enriched.
 FORMER = fields("offset lookup position last")

@@ -4,9 +4,9 @@ import numpy as np
 
 from fluvial.columnar.columns import values_of
 from fluvial.columnar.records import I64, Mask
-from fluvial.engine.layout import EVENT
 from fluvial.engine.session_windows import SessionWindows
 from fluvial.engine.windows import Aggregated
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.repair.ranges import KeyTimes, combine, find, pairs
 
 

@@ -10,10 +10,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64
 from fluvial.declare.windows import Window
-from fluvial.engine.layout import Table, fields
-from fluvial.engine.snapshots import stored_field
+from fluvial.engine.layout import fields
+from fluvial.stream_apps.checkpoints.snapshots import stored_field
 from fluvial.stream_apps.repair.queue import split_entry
 from fluvial.stream_apps.repair.ranges import ENDLESS
 

@@ -16,8 +16,8 @@ import numpy as np
 
 from fluvial.aggregates import OrderedAggregate
 from fluvial.columnar.columns import values_of
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Column, Longs, is_null
-from fluvial.engine.layout import Table
 from fluvial.engine.rows import Rows
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyTimes

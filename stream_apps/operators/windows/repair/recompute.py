@@ -6,15 +6,18 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.keys import key_spans, parse_integers
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns
-from fluvial.engine.keys import key_spans, parse_integers
-from fluvial.engine.layout import EVENT, NO_TIME, Table
+from fluvial.engine.layout import NO_TIME
 from fluvial.engine.rows import Rows
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.windows import Aggregation
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.row_schemas import UPSTREAM_VERSION
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.lookup.enrichment import MATCHED_SINCE, MATCHED_UNTIL
+from fluvial.stream_apps.operators.selection import reject_invalid_events
 from fluvial.stream_apps.operators.windows.repair.baselines import (
     choose_starts,
     continue_from,
@@ -29,7 +32,6 @@ from fluvial.stream_apps.repair.protocol import Correction, Outcome
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, combine, find, hash_keys
 from fluvial.stream_apps.repair.slices import Requests, SliceReader, StartRange, Surroundings
 from fluvial.stream_apps.repair.versions import Versions
-from fluvial.stream_apps.validation import reject_invalid_events, take_batch
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.stage import PartitionStage

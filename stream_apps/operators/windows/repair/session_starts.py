@@ -9,8 +9,9 @@ With a gap of 10, the times 0, 5, 20, 25, 12 in this order have the possible sta
 
 import numpy as np
 
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Mask
-from fluvial.engine.layout import Table, fields
+from fluvial.engine.layout import fields
 from fluvial.stream_apps.repair.ranges import ENDLESS, KeyRanges, combine
 
 # An event as it has counted for one key.

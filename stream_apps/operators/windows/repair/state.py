@@ -7,14 +7,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from fluvial.columnar.columns import values_of
+from fluvial.columnar.keys import key_spans
+from fluvial.columnar.record_arrays import Table
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT, Table, grown
+from fluvial.engine.layout import grown
 from fluvial.engine.session_windows import SessionWindows
-from fluvial.engine.snapshots import SnapshotBuffer, State, field_names, part_of, with_prefix
-from fluvial.engine.windows import Aggregated, Aggregation, StageBatch
+from fluvial.engine.windows import Aggregated, Aggregation
 from fluvial.plan.row_schemas import UPSTREAM_ROW
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, field_names, part_of, with_prefix
 from fluvial.stream_apps.gate import OutputGate, row_codes
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.lookup.enrichment import LiveEnrichment, LookupChange
 from fluvial.stream_apps.operators.windows.forgetting import may_have_forgotten_keys
 from fluvial.stream_apps.operators.windows.previews import Previews

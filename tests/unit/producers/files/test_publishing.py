@@ -14,7 +14,8 @@ from fluvial.avro.schema import load_schema
 from fluvial.cli import build_app
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import Spans
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.declaration import Declaration
+from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Tumbling
 from fluvial.errors import FluvialError

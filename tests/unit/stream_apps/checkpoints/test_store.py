@@ -11,7 +11,6 @@ from hypothesis import strategies as st
 
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.windows import Hopping, Session, Tumbling
-from fluvial.engine.snapshots import State, arrays_of, stored_field
 from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
@@ -24,6 +23,7 @@ from fluvial.stream_apps.checkpoints.format import (
     unpack_block,
     unpack_manifest,
 )
+from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, stored_field
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StateId, StoredRecord, read_clocks
 from fluvial.transport.publisher import ProducerRecord
 from support.engine import batch_of, rows_of

@@ -13,8 +13,9 @@ from fluvial.avro.schema import StaticSchemas
 from fluvial.columnar.columns import longs, spans_from_strings
 from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Threshold, ZScore
+from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.declare.pipelines import Declaration, Pipeline
+from fluvial.declare.pipelines import Pipeline
 from fluvial.stream_apps.operators.alerts.corrections import evaluation
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import CorrectionJob, compute_answers
 from fluvial.stream_apps.operators.alerts.corrections.messages import HEADER, message_record, request_records

@@ -15,12 +15,12 @@ from hypothesis import strategies as st
 from fluvial.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.columnar.records import EventColumns, Spans
 from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
-from fluvial.declare.pipelines import Declaration
-from fluvial.engine.snapshots import SnapshotBuffer, arrays_of
+from fluvial.declare.declaration import Declaration
 from fluvial.errors import CheckpointError, PipelineError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.operators.alerts.operator import Columns, Origin, RowRule
 from fluvial.stream_apps.operators.alerts.state import series_key
 from fluvial.stream_apps.shipped import DECLARATION

@@ -12,15 +12,14 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas
 from fluvial.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.columnar.records import EventColumns, RecordColumns
-from fluvial.engine.layout import EVENT
-from fluvial.engine.snapshots import arrays_of
-from fluvial.engine.windows import StageBatch
 from fluvial.errors import CheckpointError, PipelineError, SchemaError
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.plan.row_schemas import result_schema
 from fluvial.provision.tables import table_spec
+from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.operators import functions
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.functions import apply_functions
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.stage import PartitionStage

@@ -27,13 +27,13 @@ from fluvial import (
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
 from fluvial.diagnostics.metrics import REPAIR_PENDING, REPAIRS
-from fluvial.engine.flush import Flush, FlushReason
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.plan.graph import Catalog
 from fluvial.provision.topics import topic_specs
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators.copy import repartition
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.operators.windows.repair import pending, recompute
 from fluvial.stream_apps.operators.windows.repair.reach import has_long_memory

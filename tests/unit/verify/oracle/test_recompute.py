@@ -9,9 +9,10 @@ from hypothesis import strategies as st
 from fluvial.declare.tables import Table
 from fluvial.declare.windows import Session, Tumbling
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.verify.audit.options import WindowStarts
 from fluvial.verify.oracle.comparison import OFFSET_BITS, AuditContext, FoundRow, TableComparison
 from fluvial.verify.oracle.oracle import Row, run
-from fluvial.verify.oracle.recompute import Recompute, Sample, WindowStarts, every_key
+from fluvial.verify.oracle.recompute import Recompute, Sample, every_key
 from support.logs import Log, logs
 
 STAMPED = ("count", "duplicates", "final", "source_offset")

@@ -12,7 +12,7 @@ from fluvial.columnar.records import I64, Mask, Spans
 from fluvial.correct.replay.drivers.single_pass import SinglePass
 from fluvial.engine.layout import NO_TIME, UNKNOWN
 from fluvial.engine.rows import Rows
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.batch import StageBatch
 
 
 class AcrossPartitions(SinglePass):

@@ -10,7 +10,7 @@ from fluvial.correct.replay.drivers.keyed_ticks import KeyedTicks
 from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows, ReplayTask
 from fluvial.correct.replay.ranges import Lateness
 from fluvial.engine.rows import Rows, concat_rows
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.batch import StageBatch
 
 
 class Driver:

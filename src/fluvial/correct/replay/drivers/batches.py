@@ -3,10 +3,8 @@
 import numpy as np
 
 from fluvial.columnar.records import I64, Mask
-from fluvial.engine.layout import EVENT
-from fluvial.engine.windows import StageBatch
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.stream_apps.validation import take_batch
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 
 
 def times_of(batch: StageBatch, pipeline: PlannedPipeline) -> I64:

@@ -6,9 +6,9 @@ A keyed tick does not reach a forgotten key. That worker may have a window open 
 import numpy as np
 
 from fluvial.columnar.records import I64, Spans
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.engine.windows import Aggregation
+from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.operators.windows.forgetting import ForgettingOffsets, KeyForgetting
-from fluvial.stream_apps.validation import take_batch
 
 
 class ForgettingClock:

@@ -5,9 +5,10 @@ Such a tick only advances the keys that are known, and the worker may know a key
 
 import numpy as np
 
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT, KEYED_TICK, NO_TIME
-from fluvial.engine.windows import Aggregation, StageBatch
+from fluvial.columnar.keys import key_spans
+from fluvial.engine.layout import NO_TIME
+from fluvial.engine.windows import Aggregation
+from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, StageBatch
 
 
 class KeyedTicks:

@@ -7,7 +7,7 @@ and the offset of their event.
 from fluvial.columnar.strings import joined
 from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.drivers.task import ReplayCounts, ReplayedRows
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.batch import StageBatch
 
 
 class NewestEvents(Driver):

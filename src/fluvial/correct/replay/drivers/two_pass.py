@@ -4,15 +4,14 @@ from typing import NamedTuple
 
 import numpy as np
 
+from fluvial.columnar.keys import key_spans
 from fluvial.columnar.records import I64, Mask
 from fluvial.correct.replay.drivers.base import Driver
 from fluvial.correct.replay.drivers.batches import select_records, take_events, times_of
 from fluvial.correct.replay.drivers.keyed_ticks import KeyedTicks
 from fluvial.correct.replay.drivers.task import ReplayTask
-from fluvial.engine.keys import key_spans
-from fluvial.engine.layout import EVENT
 from fluvial.engine.rows import Rows, concat_rows
-from fluvial.engine.windows import StageBatch
+from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.repair.ranges import find
 
 

@@ -13,8 +13,8 @@ from typing import Any, TypeVar
 import numpy as np
 from numpy.typing import NDArray
 
+from fluvial.columnar.record_arrays import Table, as_records, as_words, mapped
 from fluvial.columnar.records import I64
-from fluvial.engine.layout import Table, as_records, as_words, mapped
 from fluvial.errors import CheckpointError
 
 BLOCK_BYTES = 128 << 10

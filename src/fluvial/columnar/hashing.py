@@ -4,7 +4,7 @@ XXH64 (github.com/Cyan4973/xxHash, doc/xxhash_spec.md) is for spans; large block
 """
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -13,13 +13,23 @@ from fluvial.columnar.columns import read_only
 from fluvial.columnar.records import I64, U8, Mask, Spans
 from fluvial.columnar.strings import one_buffer
 from fluvial.compiling import allocating, inlined, kernel, load_word, non_negative, prefetch
-from fluvial.engine.layout import CACHED_KEYS, Names
 
 _P1 = np.uint64(0x9E3779B185EBCA87)
 _P2 = np.uint64(0xC2B2AE3D27D4EB4F)
 _P3 = np.uint64(0x165667B19E3779F9)
 _P4 = np.uint64(0x85EBCA77C2B2AE63)
 _P5 = np.uint64(0x27D4EB2F165667C5)
+
+
+class Names(NamedTuple):
+    """Byte strings end to end; number i is ``text[at[i]:at[i + 1]]``."""
+
+    text: U8
+    at: I64
+
+
+# The state of this many keys stays in the processor's cache, so prefetching would only cost time.
+CACHED_KEYS = 1_024
 
 
 @inlined

@@ -1,0 +1,47 @@
+"""The valid records of a fetch, as operators get them."""
+
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from fluvial.columnar.records import I64, EventColumns, Spans, take_columns
+
+# Kinds of records; `FILTERED` are events that the pipeline's `where` drops.
+EVENT, PARTITION_TICK, KEYED_TICK, FILTERED = 0, 1, 2, 3
+
+
+@dataclass(frozen=True, slots=True)
+class StageBatch:
+    """The events and ticks of one partition between two offsets, without bad records.
+
+    ``kind`` uint8[n] (`EVENT` …), ``offset``, ``tick`` (its time, epoch ms; 0 for events), ``record_key``,
+    ``upstream`` (the tick's upstream partition or −1); ``events`` has a row per record (zeros for ticks). ``shared``
+    has what one pipeline has computed from them and the next may need too; a copy with other records starts without it.
+    """
+
+    kind: NDArray[np.uint8]
+    offset: I64
+    tick: I64
+    record_key: Spans
+    upstream: I64
+    events: EventColumns
+    shared: dict[tuple[Any, ...], Any] = field(default_factory=dict, init=False, repr=False, compare=False)
+
+    def __len__(self) -> int:
+        return len(self.offset)
+
+
+def take_batch(batch: StageBatch, rows: I64) -> StageBatch:
+    """Return the given rows of a batch."""
+    columns = take_columns(batch.events.columns, rows)
+    return replace(
+        batch,
+        kind=batch.kind[rows],
+        offset=batch.offset[rows],
+        tick=batch.tick[rows],
+        record_key=batch.record_key.take(rows),
+        upstream=batch.upstream[rows],
+        events=EventColumns(columns, batch.events.ok[rows], ()),
+    )
