@@ -6,8 +6,8 @@ from functools import cache
 import duckdb
 
 from fluvial.avro.sql_types import TIMESTAMPTZ
-from fluvial.declare.views import SqlTable
-from fluvial.plan.views.database import quote_name, quote_text
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.database import quote_name, quote_text
 
 
 def format_table(table: SqlTable) -> str:

@@ -22,7 +22,6 @@ import numpy as np
 from fluvial.cassandra import DRIVER_ERRORS, connected, prepare_cached
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, values_of
 from fluvial.columnar.records import I64, Column, Longs, Mask, Spans
-from fluvial.columnar.view_layout import ViewLayout
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.query import QueryError, QueryTable, describe_table, describe_tables
 from fluvial.query.key_ranges import KeyRange
@@ -44,6 +43,7 @@ from fluvial.sinks.rows import (
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of, read_around_expired, select_partitions
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.writer import CassandraWriter
+from fluvial.stream_apps.views.results.layout import ViewLayout
 
 log = logging.getLogger(__name__)
 
@@ -379,7 +379,7 @@ def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[lis
 
 
 def _read_view_series(session: Any, table: QueryTable) -> tuple[list[_Series], int]:
-    from fluvial.query.views import RANK, scan_cells  # loads DuckDB
+    from fluvial.stream_apps.views.read.queries import RANK, scan_cells  # loads DuckDB
 
     names = [name for name, _ in table.key]
     series: dict[_Key, _Series] = {}

@@ -81,7 +81,7 @@ class Assignment:
 
     def _keep_segment(self, content: bytes) -> Immutable:
         # Only deployments with views load DuckDB and Arrow.
-        from fluvial.stream_apps.operators.views.segments import cache_segment
+        from fluvial.stream_apps.views.storage.segments import cache_segment
 
         if self.app.should_stop:
             raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")

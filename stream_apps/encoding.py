@@ -80,7 +80,7 @@ def encode_output(
 def _encode_changes(
     changes: ViewChanges, encoder: Encoder, source_topic: str, failures: list[DeadLetter]
 ) -> Iterator[EncodedColumns | EncodedRecords]:
-    from fluvial.stream_apps.view_records import encode_changes  # loads DuckDB, which pipelines do without
+    from fluvial.stream_apps.views.results.records import encode_changes  # loads DuckDB, which pipelines do without
 
     keys, values, is_deletion = encode_changes(changes, encoder, source_topic, failures)
     if is_deletion.any():

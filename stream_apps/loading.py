@@ -14,7 +14,6 @@ from types import ModuleType
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import REPARTITION_SUFFIX
-from fluvial.declare.views import Location
 from fluvial.errors import FluvialError, PipelineError, SettingsError
 from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
@@ -22,6 +21,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.shipped_need import ListSubjects, needs_shipped
+from fluvial.stream_apps.views.declare.definitions import Location
 
 log = logging.getLogger(__name__)
 

@@ -4,9 +4,9 @@ import logging
 from collections.abc import Callable, Sequence
 
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.views import View
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION, HASHTAG_MINUTE, SENSOR_MINUTE
+from fluvial.stream_apps.views.declare.definitions import View
 
 log = logging.getLogger(__name__)
 
@@ -43,9 +43,9 @@ def needs_shipped(settings: Settings, declarations: Sequence[Declaration], list_
 
 
 def _find_read_names(view: View) -> set[str]:
-    from fluvial.declare.sql.grammar import check_syntax  # these load DuckDB
-    from fluvial.plan.views.references import find_references
-    from fluvial.plan.views.refusals import check_deterministic
+    from fluvial.stream_apps.views.declare.grammar import check_syntax  # these load DuckDB
+    from fluvial.stream_apps.views.plan.references import find_references
+    from fluvial.stream_apps.views.plan.refusals import check_deterministic
 
     # As in the planner: only the tree of a valid view can be searched.
     check_syntax(view.select, view.location, f"view {view.name}")

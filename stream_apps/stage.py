@@ -12,7 +12,6 @@ from fluvial.errors import CheckpointError
 from fluvial.plan.descriptions import describe_pipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
-from fluvial.plan.views.descriptions import describe_view
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer
 from fluvial.stream_apps.left_out import Components, repetition_name, select_left_out
@@ -32,6 +31,7 @@ from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, co
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
 from fluvial.stream_apps.repair.protocol import Repairs
 from fluvial.stream_apps.validation import Rejection, validate_records
+from fluvial.stream_apps.views.plan.descriptions import describe_view
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
 

@@ -10,12 +10,12 @@ from faust.types import TP
 from fluvial.columnar.records import Longs, Spans
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
-from fluvial.plan.views.nodes import SIGN
-from fluvial.plan.views.planned import ViewStep
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.repair.protocol import Correction
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.plan.planned import ViewStep
 from fluvial.transport.dead_letters import named_pipelines
 
 # Outcomes of records in the ledger, and the label values of the metric.

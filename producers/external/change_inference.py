@@ -11,8 +11,6 @@ import numpy as np
 from fluvial.avro.sql_types import TIMESTAMPTZ
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.external import External
-from fluvial.declare.views import SqlColumn, SqlTable
-from fluvial.plan.views.table_schemas import table_schema, table_topic
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.debezium_values import is_unavailable
@@ -21,6 +19,8 @@ from fluvial.producers.external.json_schemas import is_envelope, without_envelop
 from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.tombstones import read_keys
 from fluvial.producers.external.topic_kinds import DEBEZIUM, find_change_format
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
+from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 
 _TIME_TYPES = {"instant": TIMESTAMPTZ, "wall clock": "TIMESTAMP", "time of day": "TIME"}
 _PLAIN_TYPES = {bool: "BOOLEAN", int: "BIGINT", int | float: "DOUBLE", bytes: "BLOB", datetime: TIMESTAMPTZ}

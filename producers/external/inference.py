@@ -16,7 +16,6 @@ from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.external import KEY, TIMESTAMP, External, Format
 from fluvial.declare.topics import Topic
-from fluvial.declare.views import SqlColumn, SqlTable
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, times_from_text
 from fluvial.producers.convert.values import hold_numbers
@@ -28,6 +27,7 @@ from fluvial.producers.external.logical_types import EncodedTime
 from fluvial.producers.external.sampling import InferenceError
 from fluvial.producers.external.topic_kinds import COMPACTED, EVENTS, WITH_TOMBSTONES, TopicKind, find_change_format
 from fluvial.producers.files.rejections import InvalidRows
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
 Kind = Literal["string", "long", "double", "boolean", "time", "strings", "doubles"]
 

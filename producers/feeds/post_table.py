@@ -3,11 +3,11 @@
 from collections.abc import Collection, Mapping
 from typing import Any
 
-from fluvial.declare.views import SqlTable
 from fluvial.errors import SettingsError
 from fluvial.producers.convert.privacy import fields_of_topic
 from fluvial.producers.feeds.messages import FeedMessage
 from fluvial.settings import GatewaySettings
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 
 _REQUIRED_COLUMNS = ("post_id", "author_id", "changed", "is_deleted")
 _HINT = "declare it as in docs/feeds.md#edits-and-deletions-in-views"

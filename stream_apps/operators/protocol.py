@@ -30,12 +30,12 @@ from fluvial.engine.windows import Aggregated
 from fluvial.plan.digests import Fingerprint
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.flush import Flush
 from fluvial.stream_apps.validation import Rejection
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import ProducerRecord

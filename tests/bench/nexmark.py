@@ -26,9 +26,9 @@ from releases import ENVIRONMENT
 from fluvial.avro.registry import Registry
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.warm_up import compile_all
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher

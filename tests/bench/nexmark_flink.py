@@ -15,7 +15,7 @@ from nexmark_events import SIDE_INPUT_ROWS
 from nexmark_flink_queries import FlinkQuery
 from processes import MeasuredFailedError, quote_log
 
-from fluvial.declare.views import SqlColumn, SqlTable
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
 # A fixed heap with room for the state of all queries. See java/JvmUsage.java for the memory that is reported.
 HEAP = ("-Xms4g", "-Xmx4g", "-XX:+AlwaysPreTouch", "-XX:-UseAdaptiveSizePolicy", "-XX:SurvivorRatio=6")

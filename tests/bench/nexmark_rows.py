@@ -14,12 +14,12 @@ from expected_rows import SUM_ERROR, WrongRowsError, query
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.columnar.arrow_columns import column_to_arrow, spans_to_arrow
-from fluvial.declare.views import SqlColumn
 from fluvial.log.sources import TopicSource
-from fluvial.plan.views.database import WINDOW_MACROS
-from fluvial.plan.views.planned import PlannedView
-from fluvial.plan.views.results import view_schema
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.declare.definitions import SqlColumn
+from fluvial.stream_apps.views.plan.database import WINDOW_MACROS
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.transport.deletions import is_deletion
 
 FETCH_BYTES = 8 << 20

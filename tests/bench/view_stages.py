@@ -15,13 +15,13 @@ from fluvial.columnar.records import RecordColumns
 from fluvial.declare.declaration import Declaration
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
-from fluvial.plan.views.nodes import SIGN
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.encoding import EncodedRecords, encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.operators.views.workspace import open_workspace
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.testing.memory import ANY_TIME_MS, Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -26,8 +26,8 @@ from view_workloads import START_MS, TABLES, WORKLOADS, Log, require_equal, sum_
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import connected
 from fluvial.library.events import encode_table_rows
-from fluvial.plan.views.results import derive_layout
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.plan.results import derive_layout
 from fluvial.transport.publisher import Publisher
 
 LIVE_SECONDS = 15

@@ -16,8 +16,8 @@ from fluvial.log.bounds import read_logs
 from fluvial.monitoring.pipeline import PipelineObserver
 from fluvial.provision.topics import delete_topics
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.transport.admin import admin_client
-from fluvial.verify.audit.incomplete_views import find_incomplete_views
 from support.commands import Commands, environment
 from support.other_systems import source_topic
 from support.view_deployments import ViewDeployment, deployed_views

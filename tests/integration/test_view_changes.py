@@ -111,7 +111,7 @@ def test_a_view_that_an_earlier_version_has_planned_is_rebuilt(cluster_settings,
         shop = Shop(views)
         shop.sell(SALES)
         with monkeypatch.context() as earlier_version:
-            earlier_version.setattr("fluvial.plan.views.planner.summarize", lambda builder, node: node)
+            earlier_version.setattr("fluvial.stream_apps.views.plan.planner.summarize", lambda builder, node: node)
             views.catch_up()
         shop.sell([("b", "rum", 16)])
         assert "after an upgrade" in shop.plan()["items"]["reasons"][0]

@@ -12,16 +12,16 @@ from cassandra.metadata import protect_name
 
 from fluvial.api import formats
 from fluvial.cassandra import connected
-from fluvial.columnar.view_layout import ROW, ViewLayout, carrier_type
-from fluvial.columnar.view_rows import store_rows
 from fluvial.output.tabular import write
 from fluvial.plan.graph import Catalog
-from fluvial.plan.views.database import open_database, quote_name, quote_text
 from fluvial.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
 from fluvial.settings import Settings
 from fluvial.sinks.series_catalogue import rebuild_series
 from fluvial.sql import Database, Options, Permissions, StatementError, TooMuchToReadError
 from fluvial.sql.store import CassandraStore
+from fluvial.stream_apps.views.plan.database import open_database, quote_name, quote_text
+from fluvial.stream_apps.views.results.layout import ROW, ViewLayout, carrier_type
+from fluvial.stream_apps.views.results.rows import store_rows
 from support.servers import unique_keyspace
 from support.view_values import VALUES
 
@@ -202,7 +202,7 @@ LEAP_DAY = TimeRange(datetime(2024, 2, 28, 22, tzinfo=UTC), datetime(2024, 3, 1,
     ],
 )
 def test_pages_of_a_query_have_each_row_once(session, reference, monkeypatch, name, keys, span, where, order):
-    monkeypatch.setattr("fluvial.query.views.PAGE_ROWS", 20)
+    monkeypatch.setattr("fluvial.stream_apps.views.read.queries.PAGE_ROWS", 20)
     table = describe_table(session, session.keyspace, name)
     rows = read(session, plan(table, keys, span, columns=[*dict(table.columns), ROW], order=order))
     values = reference.from_arrow(rows.select(list(dict(table.columns))))

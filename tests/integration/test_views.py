@@ -16,7 +16,7 @@ import pytest
 
 from fluvial import Fluvial
 from fluvial.monitoring.pipeline import PipelineObserver
-from fluvial.plan.views.database import open_database
+from fluvial.stream_apps.views.plan.database import open_database
 from support.change_data import SOURCE, change_event
 from support.deployment import configured
 from support.metrics_port import free_port, scrape, undocumented_metrics

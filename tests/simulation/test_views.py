@@ -7,8 +7,8 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.errors import PipelineError
-from fluvial.stream_apps.operators.views import alert_timing
-from fluvial.stream_apps.operators.views.operator import ViewOperator
+from fluvial.stream_apps.views import alert_timing
+from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.testing import simulate
 from support.dataflows import declare, random_records, use_tiny_thresholds
 from support.random_views import draw_view

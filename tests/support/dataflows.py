@@ -10,18 +10,18 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial import Declaration
-from fluvial.declare.views import SqlColumn, SqlTable, View
-from fluvial.plan.views.database import open_database
-from fluvial.plan.views.nodes import ID, SHUFFLE, SIGN
-from fluvial.plan.views.planner import plan_view
-from fluvial.stream_apps.operators.views.dataflow import TABLE, Dataflow
-from fluvial.stream_apps.operators.views.erasure import erase_rows
-from fluvial.stream_apps.operators.views.marks import ErasureMark
-from fluvial.stream_apps.operators.views.packing import open_table
-from fluvial.stream_apps.operators.views.segments import serialize_rows
-from fluvial.stream_apps.operators.views.shuffle import cut_pieces
-from fluvial.stream_apps.operators.views.workspace import Workspace, carrier_type
-from fluvial.verify.view_reference import ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.dataflow import TABLE, Dataflow
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.views.erase.state import erase_rows
+from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN
+from fluvial.stream_apps.views.plan.planner import plan_view
+from fluvial.stream_apps.views.shuffle import cut_pieces
+from fluvial.stream_apps.views.storage.segments import serialize_rows
+from fluvial.stream_apps.views.tables.packing import open_table
+from fluvial.stream_apps.views.workspace import Workspace, carrier_type
 
 PARTITIONS = 2
 START = datetime(2026, 3, 28, 22, tzinfo=UTC)
@@ -64,26 +64,26 @@ TABLES = {table.name: table for table in (READINGS, ORDERS)}
 # With these, some dozen rows take the paths of millions. The recordings of releases depend on the values.
 TINY_THRESHOLDS = {
     "dataflow.PASSES_PER_REFRESH": 2,
-    "joining.COALESCED_BATCHES": 2,
+    "nodes.joining.COALESCED_BATCHES": 2,
     "operator.REFRESH_BYTES": 800,
-    "portions.ROWS_PER_REFRESH": 15,
-    "portions.MOST_DIRTY_REGIONS": 10,
-    "store.MERGE_STEP_BYTES": 2_000,
-    "packing.SEALED_BYTES": 1_000,
-    "packing.WAITING_BYTES": 800,
-    "recomputing.READS_PER_CHANGE": 1,
-    "segments.MOST_BYTES_IN_MEMORY": 1_500,
+    "nodes.portions.ROWS_PER_REFRESH": 15,
+    "nodes.portions.MOST_DIRTY_REGIONS": 10,
+    "storage.store.MERGE_STEP_BYTES": 2_000,
+    "tables.packing.SEALED_BYTES": 1_000,
+    "tables.packing.WAITING_BYTES": 800,
+    "nodes.recomputing.READS_PER_CHANGE": 1,
+    "storage.segments.MOST_BYTES_IN_MEMORY": 1_500,
     "shuffle.PIECE_BYTES": 900,
     "shuffle.ROWS_PER_STREAM": 16,
-    "store.SEGMENT_BYTES": 1_000,
-    "store.SMALL_ROWS": 4,
-    "store.SEALED_ROWS": 12,
+    "storage.store.SEGMENT_BYTES": 1_000,
+    "storage.store.SMALL_ROWS": 4,
+    "storage.store.SEALED_ROWS": 12,
 }
 
 
 def use_tiny_thresholds(monkeypatch):
     for name, value in TINY_THRESHOLDS.items():
-        monkeypatch.setattr(f"fluvial.stream_apps.operators.views.{name}", value)
+        monkeypatch.setattr(f"fluvial.stream_apps.views.{name}", value)
 
 
 @cache

@@ -19,8 +19,8 @@ import pytest
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
-from fluvial.stream_apps.operators.views import segments
-from fluvial.stream_apps.operators.views.marks import ErasureMark
+from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.storage import segments
 from fluvial.transport.publisher import ProducerRecord
 from support.change_data import SHOP_SQL, SOURCE, read_recording
 from support.dataflows import random_records, use_tiny_thresholds

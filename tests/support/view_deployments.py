@@ -17,14 +17,14 @@ from cassandra.metadata import protect_name
 
 from fluvial import Fluvial
 from fluvial.cassandra import connected
-from fluvial.columnar.view_layout import ViewLayout, carrier_type
-from fluvial.columnar.view_rows import restore_rows
-from fluvial.plan.views.database import open_database
 from fluvial.provision.tables import stored_table
 from fluvial.query.cells import decoded, execute_raw
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.verify.view_reference import ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.results.layout import ViewLayout, carrier_type
+from fluvial.stream_apps.views.results.rows import restore_rows
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 

@@ -14,12 +14,12 @@ from fluvial import Declaration
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.plan.graph import Catalog
-from fluvial.plan.views.nodes import ID, SIGN
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
 from fluvial.stream_apps.encoding import EncodedColumns, encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.testing.memory import Deployment
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.messages import PlainRecord, columns_of

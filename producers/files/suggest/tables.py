@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from datetime import UTC
 
 from fluvial.avro.sql_types import TIMESTAMPTZ
-from fluvial.declare.views import SqlColumn, SqlTable
 from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
 from fluvial.producers.convert.times import DATE_HINT, FORMAT_HINT, UNCLEAR_DATE, TimeRules
 from fluvial.producers.convert.values import DecimalSeparator
@@ -20,6 +19,7 @@ from fluvial.producers.files.suggest.numbers import choose_numbers
 from fluvial.producers.files.suggest.sample import Sample, read_sample
 from fluvial.producers.files.suggest.times import ASSUMED_UTC, TimeChoice, choose_times, find_time_columns
 from fluvial.producers.table_text import format_table
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,10 +10,10 @@ from fluvial.alerts.stored import TABLE as ALERTS
 from fluvial.api.problems import ApiError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import event_topic_of, lineage
-from fluvial.plan.views.planned import PlannedView
 from fluvial.query import key_text
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
 from fluvial.sql import Permissions
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.web.access_log import log_user
 from fluvial.web.keys import Grant, RateLimiter
 

@@ -7,9 +7,9 @@ from pydantic import BaseModel, Field
 
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.costs import describe_node, estimate_costs, name_strategy
-from fluvial.plan.views.nodes import SHUFFLE
-from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.plan.costs import describe_node, estimate_costs, name_strategy
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
+from fluvial.stream_apps.views.plan.planned import PlannedView
 
 NodeKind = Literal["external", "topic", "lookup", "join", "pipeline", "view", "rule"]
 

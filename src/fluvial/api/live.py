@@ -27,7 +27,6 @@ from fluvial.archive.events import field_array, field_type
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource
 from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns, take
-from fluvial.columnar.view_layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.errors import TransportError
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
@@ -35,6 +34,7 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import key_text
 from fluvial.query.plan import limited
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.views.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deletions import blank_fields, is_deletion
 from fluvial.transport.erased import ErasedRowFilter, ErasedWindows
@@ -551,8 +551,8 @@ class LiveViewEncoder(_Encoder):
         self, records: RecordColumns, events: EventColumns, next_offset: int, erased: Sequence[ErasedWindows] = ()
     ) -> LiveBatch:
         """Return the rows of decoded results."""
-        from fluvial.columnar.view_rows import fields_to_cells  # loads DuckDB
-        from fluvial.columnar.view_values import read_values
+        from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB
+        from fluvial.stream_apps.views.results.values import read_values
 
         layout = self._layout
         good = np.flatnonzero(events.ok)

@@ -247,7 +247,7 @@ def stored_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> Sequence[
     """
     if table.layout is None or not table.key:
         return keys
-    from fluvial.columnar.view_values import key_cells  # loads DuckDB
+    from fluvial.stream_apps.views.results.values import key_cells  # loads DuckDB
 
     try:
         return key_cells(table.layout, parse_keys(table, keys))

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from fluvial.columnar.records import Mask
-from fluvial.columnar.view_layout import EXACT
+from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.transport.erased import ErasedWindows, hash_id
 
 # It takes the place of a text, so that the other items of a list keep their ranks. A number becomes null.

@@ -30,8 +30,8 @@ from fluvial.columnar.records import (
     take,
     take_columns,
 )
-from fluvial.columnar.view_layout import DELETED
 from fluvial.query.plan import limited
+from fluvial.stream_apps.views.results.layout import DELETED
 from fluvial.transport.deletions import blank_fields, is_deletion
 from fluvial.transport.erased import ErasedWindows, erased_rows
 

@@ -15,7 +15,7 @@ from fluvial.columnar.records import Column, Longs, Mask, Spans, is_null
 
 @dataclass(frozen=True, slots=True)
 class TableRules:
-    """The rules of one table. For the other attributes, see `fluvial.declare.views.SqlTable`.
+    """The rules of one table. For the other attributes, see `fluvial.stream_apps.views.declare.definitions.SqlTable`.
 
     Attributes:
         types: those of its columns.

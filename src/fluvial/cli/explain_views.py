@@ -3,10 +3,10 @@
 from typing import Any
 
 from fluvial.output.text_tables import aligned_lines
-from fluvial.plan.views.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
-from fluvial.plan.views.nodes import Exchange, Recompute
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
+from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
+from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
 def describe_view(view: PlannedView, settings: WorkerSettings) -> dict[str, Any]:

@@ -26,10 +26,10 @@ from fluvial.cli.options import existing_file, is_file_name, warn_without_effect
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
-    from fluvial.declare.views import SqlTable
     from fluvial.producers.external.inference import Suggestion
     from fluvial.producers.files.import_plan import ImportRequest
     from fluvial.producers.files.source_files import SourceFile
+    from fluvial.stream_apps.views.declare.definitions import SqlTable
 
 SAMPLED_RECORDS = 1_000
 

@@ -93,7 +93,7 @@ def init(
         if created:
             typer.echo(created)
     if catalog.views:
-        from fluvial.correct.rebuild.new_views import check_new_views  # slow to import
+        from fluvial.stream_apps.views.rebuild.new_views import check_new_views  # slow to import
 
         check_new_views(settings, catalog)
     if not report.ok:

@@ -401,10 +401,10 @@ def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
     import pyarrow as pa
     import pyarrow.compute as pc
 
-    from fluvial.columnar.view_layout import NULL_KEY
     from fluvial.output.plotting import PlotError
     from fluvial.output.tabular import is_number
     from fluvial.query.tables import CATALOGUED_MS
+    from fluvial.stream_apps.views.results.layout import NULL_KEY
 
     if not table.time:
         raise PlotError(f"{table.name} has no time column", hint=f"fluvial query {table.name}")

@@ -19,7 +19,7 @@ from fluvial.parsing.timestamps import datetime_from_ms
 if TYPE_CHECKING:
     from fluvial.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.settings import Settings
-    from fluvial.verify.audit.incomplete_views import IncompleteView
+    from fluvial.stream_apps.views.audit.incomplete import IncompleteView
     from fluvial.verify.audit.repairs import RepairCounts
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ def read_incomplete_views(settings: "Settings", status: Status) -> "Sequence[Inc
     if not any(topic.name == segments for topic in topics):
         return []
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.verify.audit.incomplete_views import find_incomplete_views
+    from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 
     try:
         return find_incomplete_views(settings, load_catalog(settings).views)

@@ -5,11 +5,11 @@ from itertools import takewhile
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.view_layout import ViewLayout
 from fluvial.errors import FluvialError
-from fluvial.plan.views.display_order import find_display_order
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_undeployed_catalog
+from fluvial.stream_apps.views.plan.display_order import find_display_order
+from fluvial.stream_apps.views.results.layout import ViewLayout
 
 
 def sort_as_declared(rows: pa.Table, layout: ViewLayout, settings: Settings) -> pa.Table:

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.views import SqlTable, View
 from fluvial.errors import PipelineError
 from fluvial.parsing.arguments import CheckedArguments, as_tuple_of
+from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,7 +77,9 @@ class Declaration(metaclass=CheckedArguments):
         Raises:
             PipelineError: a statement is invalid. The message has its line and column.
         """
-        from fluvial.declare.sql.statements import read_statements  # loads DuckDB, which pipelines do without
+        from fluvial.stream_apps.views.declare.statements import (
+            read_statements,  # loads DuckDB, which pipelines do without
+        )
 
         if not isinstance(text, str) or (text.endswith(".sql") and len(text.split()) == 1):
             raise PipelineError(

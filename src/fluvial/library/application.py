@@ -12,8 +12,6 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.cassandra import close, connect
-from fluvial.columnar.view_layout import NULL_KEY
-from fluvial.correct.rebuild.new_views import check_new_views
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Pipeline
@@ -31,6 +29,8 @@ from fluvial.query.plan import Order
 from fluvial.settings import Settings, settings_from
 from fluvial.sql import Database
 from fluvial.stream_apps.loading import load_catalog, try_user_code
+from fluvial.stream_apps.views.rebuild.new_views import check_new_views
+from fluvial.stream_apps.views.results.layout import NULL_KEY
 
 Key = str | int | Sequence[str | int | None] | None
 

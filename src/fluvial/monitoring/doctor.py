@@ -180,7 +180,7 @@ def check_stores(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
 
 def check_views(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
     """Return the views that are incomplete. Blocking."""
-    from fluvial.verify.audit.incomplete_views import find_incomplete_views  # loads numba
+    from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views  # loads numba
 
     for view in find_incomplete_views(settings, catalog.views):
         yield Advice("warning", "views", view.problem, "its rows differ from its SELECT over all records", view.hint)

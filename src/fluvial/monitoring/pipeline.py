@@ -25,11 +25,11 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.sinks.tables import READINGS_TOPIC
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.views.audit.incomplete import IncompleteView, find_incomplete_views
 from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
 from fluvial.transport.groups import CommittedOffsets
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
-from fluvial.verify.audit.incomplete_views import IncompleteView, find_incomplete_views
 from fluvial.verify.audit.ledger import LedgerLine
 
 # Fields in epoch milliseconds that JSON contains in RFC 3339.

@@ -151,7 +151,7 @@ def print_unusual(column: Any) -> Any:
     is_scalar = pa.types.is_timestamp(kind) or pa.types.is_decimal(kind) or kind in (pa.date32(), pa.binary())
     if is_scalar or pa.types.is_integer(item) or pa.types.is_floating(item) or item in _PLAIN_TYPES:
         return column
-    from fluvial.columnar.view_rows import print_values  # loads DuckDB
+    from fluvial.stream_apps.views.results.rows import print_values  # loads DuckDB
 
     return print_values(column)
 

@@ -12,15 +12,15 @@ from fluvial.declare.joins import Join
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
-from fluvial.declare.views import SqlTable
 from fluvial.errors import PipelineError
 from fluvial.plan.checks import check_rekey
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.record_keys import IsDeployed
 from fluvial.plan.row_schemas import rekeyed_schema
 from fluvial.plan.steps import Step
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
 @dataclass(slots=True)

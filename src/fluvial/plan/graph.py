@@ -10,7 +10,6 @@ from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.lookups import Lookup
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
-from fluvial.declare.views import SqlTable
 from fluvial.errors import SchemaError
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
@@ -18,8 +17,9 @@ from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics, select_pipelines
 from fluvial.plan.record_keys import IsDeployed
 from fluvial.plan.row_schemas import version_schema
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.plan.planned import PlannedView
 
 Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
 LATE_EVENT = "fluvial.LateEvent"

@@ -10,22 +10,22 @@ from fluvial.plan.passes.check_series import check_series
 from fluvial.plan.passes.collect_alerts import collect_alerts
 from fluvial.plan.passes.collect_lookups import collect_lookups
 from fluvial.plan.passes.collect_pipelines import collect_pipelines
-from fluvial.plan.passes.collect_tables import collect_tables
 from fluvial.plan.passes.derive_rows import derive_rows
-from fluvial.plan.passes.derive_view_rows import derive_view_rows
 from fluvial.plan.passes.inherit_identity import inherit_identity
 from fluvial.plan.passes.join_streams import join_streams
 from fluvial.plan.passes.order_pipelines import order_pipelines
 from fluvial.plan.passes.place_copies import place_copies
 from fluvial.plan.passes.place_joins import place_joins
-from fluvial.plan.passes.place_views import place_views
 from fluvial.plan.passes.place_windows import place_windows
-from fluvial.plan.passes.plan_views import plan_views
 from fluvial.plan.passes.repartition import repartition
 from fluvial.plan.passes.resolve_source import resolve_source
 from fluvial.plan.passes.resolve_topics import resolve_topics
 from fluvial.plan.passes.roll_up import roll_up
 from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.plan.passes.collect_tables import collect_tables
+from fluvial.stream_apps.views.plan.passes.derive_view_rows import derive_view_rows
+from fluvial.stream_apps.views.plan.passes.place_views import place_views
+from fluvial.stream_apps.views.plan.passes.plan_views import plan_views
 
 PIPELINE_PASSES = (
     resolve_source,

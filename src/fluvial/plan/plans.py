@@ -13,7 +13,7 @@ from fluvial.plan.pipeline_steps import AlertStep, CopyRowsStep, CopyStep, JoinS
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.planner import STEP_PASSES
 from fluvial.plan.steps import Step
-from fluvial.plan.views.planned import PlannedView, ViewStep
+from fluvial.stream_apps.views.plan.planned import PlannedView, ViewStep
 
 
 @dataclass(frozen=True)

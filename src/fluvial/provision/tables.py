@@ -14,13 +14,13 @@ from cassandra.metadata import protect_value
 from cassandra.protocol import ConfigurationException
 
 from fluvial.cassandra.names import protect_name
-from fluvial.columnar.view_layout import ViewLayout
 from fluvial.errors import ProvisioningError
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.planned import PlannedView
 from fluvial.provision import Finding, SettingDifference, compared_finding
 from fluvial.query.tables import OWN_NAMES
 from fluvial.settings import CassandraSettings
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.transport.deployment import APPLY_HINT
 
 

@@ -20,9 +20,9 @@ import pyarrow.compute as pc
 
 from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import arrow_type, key_value
-from fluvial.columnar.view_layout import NULL_KEY, ROW, SHARD, ViewLayout
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import EARLIEST, iso
+from fluvial.stream_apps.views.results.layout import NULL_KEY, ROW, SHARD, ViewLayout
 
 QUANTILES = frozenset({"p50", "p95", "p99"})
 _BOUNDS = ("min", "max")
@@ -131,7 +131,7 @@ class QueryTable:
         """The type of each column that a query can return."""
         if self.layout is None:
             return {name: arrow_type(kind) for name, kind in self.columns}
-        from fluvial.columnar.view_values import value_schema  # loads DuckDB
+        from fluvial.stream_apps.views.results.values import value_schema  # loads DuckDB
 
         return {field.name: field.type for field in value_schema(self.layout)} | {ROW: pa.string()}
 
@@ -368,7 +368,7 @@ def parse_keys(table: QueryTable, keys: Sequence[Sequence[str]]) -> list[tuple[A
     parsed = [_key(table, key) for key in keys]
     if table.layout is None:
         return parsed
-    from fluvial.columnar.view_values import key_cells  # loads DuckDB
+    from fluvial.stream_apps.views.results.values import key_cells  # loads DuckDB
 
     return [
         tuple(NULL_KEY if part == NULL_KEY else cell for part, cell in zip(key, cells, strict=True))

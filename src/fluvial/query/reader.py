@@ -60,7 +60,7 @@ def read_pages(
     left = query.limit or None
     try:
         if query.table.layout:
-            from fluvial.query.views import ViewReader  # loads DuckDB
+            from fluvial.stream_apps.views.read.queries import ViewReader  # loads DuckDB
 
             yield from ViewReader(session, query, level, ahead).read_pages(batch_rows)
             return

@@ -17,10 +17,10 @@ from cassandra.metadata import Murmur3Token
 from fluvial.cassandra import DRIVER_ERRORS, prepare_cached
 from fluvial.cassandra.names import protect_name
 from fluvial.columnar.arrow import UTC_MS, key_value
-from fluvial.columnar.view_layout import FIRST_MS, LAST_MS, PARTITION, ROW_ID, ViewLayout
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.plan import DAY_MS, NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 from fluvial.query.table_reader import CqlSelect, KeyRangeReader, list_partitions
+from fluvial.stream_apps.views.results.layout import FIRST_MS, LAST_MS, PARTITION, ROW_ID, ViewLayout
 
 # The hours of a view's series cover only the times in this range (epoch ms). Rows with null and infinite times are outside of it,
 # in the first and the last possible bucket. A series that has only those has its first hour after its last.

@@ -32,7 +32,6 @@ from fluvial.log.sources import TopicSource
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.planned import PlannedView
 from fluvial.producers.external.positions import read_positions
 from fluvial.provision.alterations import alter_table, replace_schema
 from fluvial.provision.deployment import provision
@@ -45,6 +44,7 @@ from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.rebuilds import seed_name
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import RebuildInput, Status, deployment_topic, read_deployment, store_deployment
 from fluvial.transport.groups import GroupProgress
@@ -353,7 +353,7 @@ class Application:
             self._applied.withdrawn_alerts = {name: old.withdraw_alerts() for name, old in old_rows.items()}
 
     def _delete_old_view_rows(self, view: PlannedView) -> None:
-        from fluvial.correct.rebuild.old_view_rows import delete_old_view_rows  # loads DuckDB
+        from fluvial.stream_apps.views.rebuild.old_rows import delete_old_view_rows  # loads DuckDB
 
         s = self._settings
         schema = self._catalog.schema_of(view.result_topic)
@@ -366,7 +366,7 @@ class Application:
             self._applied.deleted_rows[view.name] = asyncio.run(deletion)
 
     def _hand_over_alerts(self, views: Sequence[PlannedView]) -> None:
-        from fluvial.correct.rebuild.view_alerts import hand_over_alerts, read_active_alerts  # loads DuckDB
+        from fluvial.stream_apps.views.rebuild.alerts import hand_over_alerts, read_active_alerts  # loads DuckDB
 
         s = self._settings
         with cassandra_errors(), connected(s.cassandra, "read") as session:

@@ -8,9 +8,9 @@ from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
-from fluvial.plan.views.planned import PlannedView
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import read_deployment
 
 

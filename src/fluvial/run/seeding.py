@@ -58,7 +58,7 @@ class Seeding:
         self._writers = topic_encoders({topic: self._plan}, rekeyed, catalog, registry)
         self._store = CheckpointStore(settings.kafka, checkpoints, self._partitions[checkpoints])
         if self._plan.views:
-            from fluvial.stream_apps.operators.views.segments import cache_segment  # loads DuckDB
+            from fluvial.stream_apps.views.storage.segments import cache_segment  # loads DuckDB
 
             self._store.segments.keep = partial(cache_segment, settings.worker)
         self._factory = StageFactory(

@@ -21,11 +21,11 @@ from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
 from fluvial.monitoring.health import monitored
 from fluvial.plan.graph import DEAD_LETTER, Catalog
-from fluvial.plan.views.planned import PlannedView
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target, view_target
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
 from fluvial.transport.deployment import DeploymentRecord, read_deployment

@@ -25,8 +25,8 @@ from fluvial.run.worker import building_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
-from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.tasks.pipelines import PipelineTasks
+from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.groups import GroupPosition, GroupProgress

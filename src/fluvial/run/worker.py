@@ -34,13 +34,13 @@ from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.first_offsets import settle_first_offsets
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
-from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.pipelines import PipelineTasks
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
+from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.admin import KafkaAdmin, partition_counts

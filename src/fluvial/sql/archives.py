@@ -12,7 +12,6 @@ from fluvial.archive.storage import ArchiveError, ArchiveFile
 from fluvial.avro.fields import field_kind, field_type
 from fluvial.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.columnar.arrow import UTC_MS
-from fluvial.columnar.view_layout import GENERATION
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError
@@ -21,6 +20,7 @@ from fluvial.sql.demands import Demand
 from fluvial.sql.results import ResultTable
 from fluvial.sql.series import has_prefix
 from fluvial.sql.sources import BATCH_ROWS, Advance, Permissions, Scan, Source
+from fluvial.stream_apps.views.results.layout import GENERATION
 
 # The estimate is based on at most so many files.
 SAMPLED_FILES = 16

@@ -190,7 +190,7 @@ class Database:
         tables = {name: source for name, source in sources.items() if name in named}
         ddl = options.macros + "".join(_create_table(name, source) for name, source in sources.items())
         if references.uses_windows:
-            from fluvial.plan.views.database import WINDOW_MACROS  # loads DuckDB
+            from fluvial.stream_apps.views.plan.database import WINDOW_MACROS  # loads DuckDB
 
             ddl += WINDOW_MACROS
 

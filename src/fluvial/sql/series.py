@@ -11,7 +11,6 @@ import pyarrow.compute as pc
 
 from fluvial.columnar.arrow import arrow_type
 from fluvial.columnar.records import I64, Mask
-from fluvial.columnar.view_layout import LAST_MS, SHARD, ViewLayout
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.query import QueryError, QueryTable, key_text, parse_key
@@ -19,6 +18,7 @@ from fluvial.sql.conditions import MAX_MS, MIN_MS, Condition, listed_keys, time_
 from fluvial.sql.demands import Demand
 from fluvial.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.sql.store import SERIES_SCHEMA, SeriesFilter, Store
+from fluvial.stream_apps.views.results.layout import LAST_MS, SHARD, ViewLayout
 
 MAX_PREFIXES = 8
 # Keys of other types have several text forms.

@@ -110,7 +110,7 @@ class CassandraStore:
 
     def scan(self, table: QueryTable, columns: Sequence[str]) -> Iterator[tuple[pa.Table, float]]:
         """Yield some cells of all rows of a view, in the order of their tokens."""
-        from fluvial.query.views import RANK, scan_cells  # loads DuckDB
+        from fluvial.stream_apps.views.read.queries import RANK, scan_cells  # loads DuckDB
 
         share = 0.0
         with _answered(table.name):

@@ -63,7 +63,7 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
 
 
 def _view_tables(store: Store, table: QueryTable, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
-    from fluvial.sql.views import ArchivedView, ViewTable  # loads DuckDB
+    from fluvial.stream_apps.views.read.sql import ArchivedView, ViewTable  # loads DuckDB
 
     tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table), table.name)}
     topic = next((view.result_topic for view in catalog.views if view.name == table.name), None)

@@ -28,7 +28,6 @@ from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
-from fluvial.plan.views.planned import PlannedView
 from fluvial.provision.tables import table_spec
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
 from fluvial.stream_apps.operators.alerts.corrections.evaluation import compute_answers
@@ -43,6 +42,7 @@ from fluvial.stream_apps.repair.offline import run_repairs
 from fluvial.stream_apps.repair.protocol import Correction, EventCorrection
 from fluvial.stream_apps.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items

@@ -27,9 +27,9 @@ from fluvial.sinks.tables import result_target, view_target
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
-from fluvial.stream_apps.operators.views.tasks import ViewTasks
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.pipelines import PipelineTasks
+from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.app import FetchConditions, SimulatedApp

@@ -10,20 +10,20 @@ import pyarrow as pa
 
 from fluvial.avro.schema import read_datum
 from fluvial.columnar.arrow import arrow_type
-from fluvial.columnar.view_layout import VERSION_FIELDS, carrier_type
-from fluvial.columnar.view_rows import restore_rows
 from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.plan.views.database import open_database
-from fluvial.plan.views.memory_meter import LimitExceededError
-from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.batch import EVENT
-from fluvial.stream_apps.operators.views.decoding import events_to_arrow
+from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import VERSION_FIELDS, carrier_type
+from fluvial.stream_apps.views.results.rows import restore_rows
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.testing.cassandra import Key, RowCells, python_value
 from fluvial.testing.simulation import Simulation
 from fluvial.transport.dead_letters import EXPRESSION_ERROR
 from fluvial.transport.deletions import DELETED_HEADER
 from fluvial.transport.messages import PlainRecord, columns_of
-from fluvial.verify.view_reference import Row, ViewReference, compare_rows, list_rows
 
 REFERENCE_BYTES = 1 << 30
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "late", "filtered", "dead_lettered")

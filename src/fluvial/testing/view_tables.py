@@ -3,9 +3,9 @@
 import math
 from typing import Any
 
-from fluvial.plan.views.nodes import ID, SIGN
-from fluvial.plan.views.planned import PlannedView
 from fluvial.stream_apps.operators.protocol import ViewChanges
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
 class ViewTable:

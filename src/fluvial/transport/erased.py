@@ -18,8 +18,8 @@ from typing import Any, Literal
 import numpy as np
 
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
-from fluvial.columnar.view_layout import EXACT
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.control import ControlTopic
 from fluvial.transport.offset_bitmaps import OffsetBitmaps

@@ -23,6 +23,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.run.applying import Application
 from fluvial.run.erasing import wait_for_views
 from fluvial.sinks.tables import view_target
+from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.kafka import HEARTBEAT_SECONDS
@@ -30,7 +31,6 @@ from fluvial.testing.loop import StuckError, Trace
 from fluvial.testing.memory import Deployment
 from fluvial.testing.simulation import CHECKPOINTS, SINKS_GROUP, Message
 from fluvial.transport.gaps import MissingOffsetsError
-from fluvial.verify.view_reference import compare_rows
 from support.deployment import configured
 from support.simulated.deployments import SimulatedDeployment
 from support.simulated.operations import draw_long_plan

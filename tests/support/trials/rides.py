@@ -7,7 +7,7 @@ import pyarrow as pa
 
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.verify.view_reference import ViewReference
+from fluvial.stream_apps.views.audit.reference import ViewReference
 from support.all_tables import Event
 from support.trials.plain_producer import AvroProducer
 

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from fluvial import Declaration
 from fluvial.api.live import LiveBatch, LiveRow
 from fluvial.archive.erased_values import redact_values
-from fluvial.columnar.view_layout import ViewLayout
 from fluvial.correct.erase.topics import Subject
-from fluvial.correct.erase.view_columns import list_computed_keys
-from fluvial.correct.erase.view_history import _COLUMNS, _KAFKA, open_history
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.views.erase.columns import list_computed_keys
+from fluvial.stream_apps.views.erase.history import _COLUMNS, _KAFKA, open_history
+from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.transport.erased import ErasedWindows
 from fluvial.transport.offset_bitmaps import BLOCK_OFFSETS, OffsetBitmaps
 

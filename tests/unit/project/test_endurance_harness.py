@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
-from fluvial.plan.views.database import open_database
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_undeployed_catalog
+from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
+from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.testing.memory import Deployment, EncodedEvent, MemoryWorker
-from fluvial.verify.view_reference import ViewReference, compare_rows, list_rows
 from support.all_tables import table_differences
 from support.deployment import configured
 from support.trials import endurance, plain_producer, rides, shop, visits

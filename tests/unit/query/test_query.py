@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial.columnar.arrow import KeyTextError
-from fluvial.columnar.view_layout import ViewLayout
 from fluvial.query import QueryError, QueryTable, TimeRange, iso, key_text, parse_key, plan, resolve
 from fluvial.query.plan import buckets_of
+from fluvial.stream_apps.views.results.layout import ViewLayout
 
 DAYS = QueryTable(
     "fluvial",

@@ -29,13 +29,11 @@ from fluvial.correct.erase.remaining import (
 )
 from fluvial.correct.erase.tables import ExpectedRows, SubjectTables, TableRows
 from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
-from fluvial.correct.erase.views import ViewErasure
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import FluvialError
 from fluvial.log.sources import TopicSource
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.planned import PlannedView
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.query import describe_table, describe_tables
@@ -43,6 +41,8 @@ from fluvial.query.tables import CATALOGUE, no_answer
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.views.erase.run import ViewErasure
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import existing_topics, partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import (

@@ -15,9 +15,9 @@ from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fin
 from fluvial.plan.pipeline_steps import reader_of
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
-from fluvial.plan.views.descriptions import describe_view
-from fluvial.plan.views.duckdb_version import describe_duckdb_change
-from fluvial.plan.views.planned import PlannedView
+from fluvial.stream_apps.views.plan.descriptions import describe_view
+from fluvial.stream_apps.views.plan.duckdb_version import describe_duckdb_change
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import Rebuild
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"

@@ -20,22 +20,9 @@ from fluvial.correct.rebuild.copies import INTERRUPTED, CopyChange, CopyPlanner,
 from fluvial.correct.rebuild.deployed import read_deployed
 from fluvial.correct.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner, widest
-from fluvial.correct.rebuild.removed_views import (
-    find_irreplaceable_views,
-    plan_suspension,
-    refuse_to_discard_views,
-    resume_views,
-)
 from fluvial.correct.rebuild.replays import needs_written_rows, replays_to_repeat
 from fluvial.correct.rebuild.steps import Step, with_dependents
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
-from fluvial.correct.rebuild.views import (
-    Damage,
-    ViewPlanner,
-    find_abandoned_topics,
-    find_altered_tables,
-    plan_retentions,
-)
 from fluvial.correct.replay.ranges import WindowRange
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
@@ -45,6 +32,19 @@ from fluvial.provision.alterations import TableChange, compare_table
 from fluvial.provision.tables import table_spec
 from fluvial.settings import Settings
 from fluvial.stream_apps.rebuilds import operator_owners
+from fluvial.stream_apps.views.rebuild.plan import (
+    Damage,
+    ViewPlanner,
+    find_abandoned_topics,
+    find_altered_tables,
+    plan_retentions,
+)
+from fluvial.stream_apps.views.rebuild.removed_views import (
+    find_irreplaceable_views,
+    plan_suspension,
+    refuse_to_discard_views,
+    resume_views,
+)
 from fluvial.transport.deployment import Horizon, Rebuild, Status
 from fluvial.verify.stores.losses import find_losses
 

@@ -8,9 +8,9 @@ from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.steps import Step
 from fluvial.log.bounds import read_logs
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.verify.audit.ledger import has_published

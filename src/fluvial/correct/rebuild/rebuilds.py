@@ -16,8 +16,8 @@ from fluvial.plan.digests import DIGEST
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import Horizon, Rebuild, RebuildInput
 
 # So many earlier declarations of a pipeline are recognised as outdated.

@@ -11,9 +11,9 @@ from fluvial.plan.descriptions import declaration_digest
 from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.plan.views.duckdb_version import require_same_duckdb
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
 from fluvial.transport.reading import LogReader

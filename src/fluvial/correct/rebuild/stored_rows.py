@@ -19,7 +19,7 @@ from fluvial.query import describe_tables
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.query.tables import no_answer, stored_layouts
-from fluvial.query.view_versions import VERSION, scan_versions
+from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
 
 # The start of the year 9999.
 LATEST_MS = 253_370_764_800_000

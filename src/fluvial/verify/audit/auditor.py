@@ -26,10 +26,11 @@ from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan, event_topics_of, plan_topics
 from fluvial.settings import CassandraSettings, Settings
 from fluvial.stream_apps.placement import key_fields
+from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
+from fluvial.stream_apps.views.audit.results import AuditedView
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
-from fluvial.verify.audit.incomplete_views import find_incomplete_views
 from fluvial.verify.audit.ledger import (
     AuditedLine,
     LedgerLine,
@@ -41,7 +42,6 @@ from fluvial.verify.audit.ledger import (
 from fluvial.verify.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
 from fluvial.verify.audit.options import RowAuditOptions, RowSelection, WindowStarts
 from fluvial.verify.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
-from fluvial.verify.audit.view_results import AuditedView
 from fluvial.verify.oracle.comparison import (
     NODE_LOCAL,
     AuditContext,
@@ -392,7 +392,7 @@ class Auditor:
                 yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
             # A row can depend on all partitions, so one of several divided audits compares all rows.
             elif rows and 0 in self._partitions:
-                from fluvial.verify.audit.views import ViewAuditor  # loads DuckDB
+                from fluvial.stream_apps.views.audit.auditor import ViewAuditor  # loads DuckDB
 
                 yield ViewAuditor(self._settings, self._catalog, view, rows, self._report).audit()
 

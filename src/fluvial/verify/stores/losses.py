@@ -18,9 +18,9 @@ from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import CommittedOffsets

@@ -11,13 +11,13 @@ from fluvial.avro.decoder import Decoder
 from fluvial.cassandra import prepare_cached
 from fluvial.cassandra.names import protect_name
 from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns, take
-from fluvial.columnar.view_layout import EXACT
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.views.planned import PlannedView
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.transport.deletions import is_deletion
 from fluvial.transport.erased import erased_rows, id_texts, read_erased_rows, read_outdated, without_erased
 from fluvial.transport.messages import columns_of
@@ -118,7 +118,7 @@ class RowSampler:
         return [_Row(key, version) for key, version in zip(keys, zip(generations, offsets, strict=True), strict=True)]
 
     def _rows_of_view(self, view: PlannedView, events: EventColumns, places: I64) -> list[_Row]:
-        from fluvial.columnar.view_rows import fields_to_cells  # loads DuckDB, which pipelines do without
+        from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB, which pipelines do without
 
         fields = [view.layout.fields[name] for name in self._key_columns]
         keys = fields_to_cells(

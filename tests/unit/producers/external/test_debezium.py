@@ -18,8 +18,6 @@ from fluvial import Declaration
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.errors import PipelineError
-from fluvial.plan.views.nodes import SIGN
-from fluvial.plan.views.table_schemas import table_schema, table_topic
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.change_inference import suggest_change_table
 from fluvial.producers.external.conversion import Converter
@@ -27,12 +25,14 @@ from fluvial.producers.external.detected_format import DetectedFormat
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
 from fluvial.producers.table_text import format_table
-from fluvial.stream_apps.operators.views.changes import consolidate
-from fluvial.stream_apps.operators.views.decoding import events_to_arrow
-from fluvial.stream_apps.operators.views.tables import StoredTable
+from fluvial.stream_apps.views.audit.reference import ViewReference
+from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+from fluvial.stream_apps.views.storage.changes import consolidate
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.testing import ExternalRecord, run
 from fluvial.transport.messages import PlainRecord
-from fluvial.verify.view_reference import ViewReference
 from support.batches import framed
 from support.change_data import (
     SHOP_SQL,

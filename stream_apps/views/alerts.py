@@ -1,0 +1,180 @@
+"""The alerts of a view in one partition: compares its rows with the alerts that are active.
+
+That happens only at an `AlertMark`, so all workers publish the same alerts with the same versions. Between two of them, rows may
+come and go unnoticed. `alert_timing` decides when marks are written.
+"""
+
+import json
+import math
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import Column
+from fluvial.declare.alerts import SUPPRESSED
+from fluvial.declare.durations import HOUR_MS
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.marks import AlertMark
+from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.plan.planned import PlannedView
+
+# An alert with an older time is suppressed if a newer one of its key fires together with it.
+RECENT_MS = HOUR_MS
+# The years 1 to 9999, which all readers of alerts can show.
+_VALID_TIMES_MS = range(-62_135_596_800_000, 253_402_300_800_000)
+# About what an entry takes in a checkpoint.
+_ENTRY_BYTES = 100
+
+# The key as a text, and the time in epoch ms if the view has one.
+Identity = tuple[str, int | None]
+
+
+class Rows(NamedTuple):
+    """How many rows have one identity, and the values of the one that was added last."""
+
+    number: int = 0
+    value: float = math.nan
+    bound: float = math.nan
+
+
+class Alert(NamedTuple):
+    """The fields of an alert that are its own. Times are epoch ms."""
+
+    key: str
+    window_start: int
+    state: str
+    measure: str
+    value: float
+    bound: float
+    resolved_at: int | None = None
+
+
+class ViewAlerts:
+    """Its state follows from the log.
+
+    Attributes:
+        pending: the identities that have rows but no alert, or the reverse. Each has the least offset that can have caused
+            this, and these ascend.
+        has_begun: whether rows and alerts were ever compared in this generation.
+    """
+
+    def __init__(self, view: PlannedView, generation: int, partition: int) -> None:
+        assert view.declared.alert is not None
+        self._view = view
+        self._declared = view.declared.alert
+        self._origin = {"generation": generation, "source_partition": partition}
+        self._rows: dict[Identity, Rows] = {}
+        self._active: dict[Identity, Alert] = {}
+        self._observed_before = 0
+        self.pending: dict[Identity, int] = {}
+        self.has_begun = False
+
+    def observe(self, changes: pa.Table, offset: int) -> None:
+        """Note the changes of the view's last node."""
+        changed = []
+        columns = (changes[name].to_pylist() for name in (SIGN, *self._view.alert_columns))
+        for sign, key, time_ms, value, bound in zip(*columns, strict=True):
+            identity = (key, None if time_ms is None else _as_valid_time(time_ms))
+            rows = self._rows.pop(identity, Rows())
+            if number := rows.number + sign:
+                self._rows[identity] = Rows(number, value, bound) if sign > 0 else rows._replace(number=number)
+            changed.append(identity)
+        for identity in changed:
+            self._update_pending(identity)
+        self._observed_before = offset + 1
+
+    def _update_pending(self, identity: Identity) -> None:
+        if (identity in self._rows) == (identity in self._active):
+            self.pending.pop(identity, None)
+        else:
+            self.pending.setdefault(identity, self._observed_before)
+
+    def apply_mark(self, mark: AlertMark, offset: int, time_ms: int) -> dict[str, Column] | None:
+        """Return the records of the alerts that fire or resolve at a mark, if there are any."""
+        # A repeated `fluvial apply` may hand over alerts that are resolved by now.
+        for fields in () if self.has_begun else mark.inherited:
+            self._inherit(Alert(*fields))
+        if mark.through is None:
+            return None
+        self.has_begun = True
+        due = [identity for identity, since in self.pending.items() if since <= mark.through]
+        due.sort(key=lambda identity: (identity[0], identity[1] or 0))
+        alerts = list(self._change_alerts(due, time_ms))
+        return self._as_columns(alerts, offset) if alerts else None
+
+    def _inherit(self, alert: Alert) -> None:
+        identity: Identity = (alert.key, None)
+        # If the view has lost its time column, one alert of each key continues, and the others resolve.
+        if self._view.time or self._active.get(identity, alert).window_start != alert.window_start:
+            identity = (alert.key, alert.window_start)
+        self._active[identity] = alert
+        self._update_pending(identity)
+
+    def _change_alerts(self, due: list[Identity], now_ms: int) -> Iterator[Alert]:
+        newest = dict(identity for identity in due if identity in self._rows)
+        for identity in due:
+            del self.pending[identity]
+            if alert := self._active.pop(identity, None):
+                state = SUPPRESSED if alert.state == SUPPRESSED else "resolved"
+                yield alert._replace(state=state, resolved_at=_as_valid_time(now_ms))
+                continue
+            key, time_ms = identity
+            start_ms = _as_valid_time(now_ms) if time_ms is None else time_ms
+            state = "firing" if time_ms == newest[key] or start_ms >= now_ms - RECENT_MS else SUPPRESSED
+            rows = self._rows[identity]
+            value = rows.value if self._declared.value else rows.number
+            self._active[identity] = Alert(key, start_ms, state, self._declared.value or "rows", value, rows.bound)
+            yield self._active[identity]
+
+    def _as_columns(self, alerts: list[Alert], offset: int) -> dict[str, Column]:
+        count = len(alerts)
+        texts = {"rule": self._view.name, "pipeline": self._view.name, "severity": self._declared.severity}
+        numbers = self._origin | {"source_offset": offset}
+        starts = longs(np.array([alert.window_start for alert in alerts]))
+        values = doubles(np.array([alert.value for alert in alerts], np.float64))
+        is_resolved = np.array([alert.resolved_at is not None for alert in alerts])
+        return {
+            **{name: repeat_text(text, count) for name, text in texts.items()},
+            **{name: longs(np.full(count, number)) for name, number in numbers.items()},
+            "key": spans_from_strings([alert.key for alert in alerts]),
+            "window_start": starts,
+            "window_end": starts,
+            "state": spans_from_strings([alert.state for alert in alerts]),
+            "measure": spans_from_strings([alert.measure for alert in alerts]),
+            "value": values,
+            "score": values,
+            "bound": doubles(np.array([alert.bound for alert in alerts])),
+            "peak": doubles(np.full(count, math.nan)),
+            "resolved_at": longs(np.array([alert.resolved_at or 0 for alert in alerts]), is_resolved),
+            "resolved_value": doubles(np.zeros(count), np.zeros(count, np.bool_)),
+        }
+
+    def state_bytes(self) -> int:
+        """Return about the size of `state`."""
+        return _ENTRY_BYTES * (len(self._rows) + len(self._active) + len(self.pending))
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        parts = [
+            self.has_begun,
+            self._observed_before,
+            [*self._rows.items()],
+            [*self._active.items()],
+            [*self.pending.items()],
+        ]
+        return {"alerts": np.frombuffer(json.dumps(parts).encode(), np.uint8)}
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self.has_begun, self._observed_before, rows, active, pending = json.loads(arrays["alerts"].tobytes())
+        self._rows = {tuple(identity): Rows(*fields) for identity, fields in rows}
+        self._active = {tuple(identity): Alert(*fields) for identity, fields in active}
+        self.pending = {tuple(identity): offset for identity, offset in pending}
+
+
+def _as_valid_time(time_ms: int) -> int:
+    return time_ms if time_ms in _VALID_TIMES_MS else 0

@@ -1,0 +1,1 @@
+"""Compares a view with what DuckDB returns for its text."""

@@ -1,0 +1,229 @@
+"""Audits a view: DuckDB runs its own text over the log, and the result is compared with its table.
+
+Events may keep arriving. The audit notes the ends of the log, and waits until the table has all that follows from them. A group
+of rows is then only left out if later events change it, or if the view publishes it again meanwhile.
+"""
+
+import asyncio
+import re
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+
+from fluvial.avro.decoder import Decoder
+from fluvial.avro.registry import Registry
+from fluvial.cassandra import connected
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.log.bounds import read_logs
+from fluvial.log.sources import TopicSource
+from fluvial.plan.graph import Catalog
+from fluvial.query.tables import stored_layouts
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.views.audit.comparison import ViewComparison
+from fluvial.stream_apps.views.audit.inputs import TableInput
+from fluvial.stream_apps.views.audit.results import AuditedView, ViewDifference
+from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.read.versions import scan_versions
+from fluvial.stream_apps.views.results.rows import fields_to_cells, restore_rows
+from fluvial.transport.admin import KafkaAdmin, partition_counts
+from fluvial.transport.deployment import APPLY_HINT, read_deployment
+from fluvial.transport.erased import read_marked_fields
+from fluvial.transport.groups import GroupProgress, Patience
+from fluvial.verify.audit.ledger import has_published
+from fluvial.verify.audit.options import RowAuditOptions
+
+POLL_SECONDS = 0.5
+UNSETTLED = "changed during the audit"
+AMBIGUOUS = "depend on the order of the input, because of ties or estimates"
+_ESTIMATE = re.compile(r"\b(approx_\w+|reservoir_quantile)\s*\(", re.IGNORECASE)
+
+
+class ViewAuditor:
+    """Audits one view once. Blocking; raises a `FluvialError` if a server does not answer."""
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, view: PlannedView, options: RowAuditOptions, report: ReportProgress
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._view = view
+        self._options = options
+        self._report = report
+        self._deployment = read_deployment(settings)
+        self._rebuild = self._deployment.rebuilds.get(view.name)
+        self._admin = KafkaAdmin.connect(settings.kafka)
+        checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        counts = partition_counts(settings.kafka, {*view.route, checkpoints})
+        places = [
+            StateId(topic, p, settings.worker.generation)
+            for topic in view.topics.values()
+            for p in range(counts[topic])
+        ]
+        self._checkpoints = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
+
+    def audit(self) -> AuditedView:
+        """Return the result."""
+        view = self._view
+        cassandra = self._settings.cassandra
+        with (
+            tempfile.TemporaryDirectory(prefix="fluvial-audit-") as folder,
+            closing(open_database(self._settings.worker.view_memory_mb << 20, folder)) as database,
+            connected(cassandra, "read", keyspace=cassandra.keyspace) as session,
+            Registry(self._settings.registry) as registry,
+        ):
+            if stored_layouts(session, cassandra.keyspace).get(view.name) != view.layout or not self._is_deployed():
+                return AuditedView(view.name, doubts=(f"its table is not that of this declaration yet; {APPLY_HINT}",))
+            try:
+                return self._compare(ViewComparison(database, view, self._options.selection), session, registry)
+            except duckdb.OutOfMemoryException:
+                doubt = "its SELECT needs more memory; raise worker.view_memory_mb for this command"
+            except duckdb.Error as error:
+                doubt = f"its SELECT fails, while workers leave out only the failing rows: {str(error).splitlines()[0]}"
+            return AuditedView(view.name, doubts=(doubt,))
+
+    def _is_deployed(self) -> bool:
+        states = [manifest.values["components"].get(self._view.name) for manifest in self._checkpoints.poll().values()]
+        if self._rebuild is not None:
+            return self._rebuild.status == "done" and self._rebuild.digest == self._view.digest
+        return all(state["fingerprint"] == self._view.digest for state in states if state)
+
+    def _compare(self, comparison: ViewComparison, session: Any, registry: Registry) -> AuditedView:
+        view = self._view
+        plans = self._catalog.plans(view.name)
+        archive = self._settings.worker.archive or (self._rebuild.archive if self._rebuild else "")
+        manifests = self._checkpoints.poll()
+        inputs = {
+            topic: TableInput(
+                self._settings,
+                view.tables[name],
+                plans[topic],
+                Decoder(self._catalog.schema_of(topic), registry),
+                archive,
+                self._report,
+            )
+            for name, topic in view.table_topics.items()
+        }
+        # Any row may depend on any record, so with a part of the input, neither equal nor different rows mean anything.
+        doubts = [doubt for table in inputs.values() if (doubt := table.find_doubt(manifests))]
+        if doubts:
+            return AuditedView(view.name, doubts=tuple(doubts))
+        for table in inputs.values():
+            table.read_history(comparison.reference)
+        comparison.compute_expected()
+        doubts += self._wait_for_workers()
+        settled_ends = self._read_ends(view.result_topic)
+        doubts += self._wait_for_sinks()
+        self._report(ProgressStep(view.name, "reading its table"))
+        for cells in scan_versions(session, self._settings.cassandra.keyspace, view.layout, view.layout.cql_types):
+            comparison.add_actual(restore_rows(view.layout, cells))
+        equal, differences = comparison.compare()
+        if not differences:
+            return self._summarize(equal, [], {}, doubts)
+        unsettled: set[str] = set()
+        ambiguous = comparison.find_ambiguous_groups()
+        if sum(table.read_news(comparison.reference) for table in inputs.values()):
+            unsettled |= comparison.find_changed_groups()
+            # An event may have undone what the table showed. That is only seen once the workers have published it.
+            doubts = doubts or list(self._wait_for_workers())
+        unsettled |= asyncio.run(self._find_published_groups(comparison, settled_ends, registry))
+        excuses = dict.fromkeys(unsettled, UNSETTLED) | dict.fromkeys(ambiguous, AMBIGUOUS)
+        return self._summarize(equal, differences, excuses, [*doubts, *self._find_other_doubts()])
+
+    def _summarize(
+        self, equal: int, differences: Sequence[ViewDifference], excuses: Mapping[str, str], doubts: Sequence[str]
+    ) -> AuditedView:
+        """Count the rows. ``excuses`` has the reason for each group that cannot be compared."""
+        unexplained = [difference for difference in differences if difference.group not in excuses]
+        return AuditedView(
+            self._view.name,
+            equal,
+            dict(Counter(difference.kind for difference in unexplained)),
+            tuple(unexplained[: self._options.limit]),
+            dict(Counter(excuses[difference.group] for difference in differences if difference.group in excuses)),
+            doubts=tuple(doubts) if unexplained else (),
+            notes=(*(() if unexplained else doubts), *self._list_notes()),
+        )
+
+    def _list_notes(self) -> Iterator[str]:
+        span = self._options.selection.span
+        if self._view.time is None and (span.begin is not None or span.end is not None):
+            yield "it has no time, so --from and --to do not apply"
+        if self._options.replicas:
+            yield f"views are read at {self._options.consistency}, not from each replica"
+
+    def _find_other_doubts(self) -> Iterator[str]:
+        view = self._view
+        ledgers = [manifest.ledger.get(view.name, {}) for manifest in self._checkpoints.poll().values()]
+        if oversized := sum(ledger.get("oversized", 0) for ledger in ledgers):
+            yield f"workers leave out rows or groups that exceed a limit ({oversized:,}); see `fluvial dead-letters list`"
+        if estimate := _ESTIMATE.search(" ".join(one.select for one in (*view.upstream, view.declared))):
+            yield f"{estimate[1]} is an estimate, which may differ between two runs"
+        for name, topic in view.table_topics.items():
+            exact_fields = view.tables[name].primary_key or view.fields_of(name)
+            fields = read_marked_fields(self._settings.kafka, topic, view.name, self._deployment.generation(view.name))
+            for field in sorted(fields - set(exact_fields)):
+                yield f"records of {name} were erased by {field}, which the view only follows exactly after a rebuild"
+
+    def _wait_for_workers(self) -> Iterator[str]:
+        """Wait until they have published all that follows from the log; yield a doubt if they do not."""
+        ends = {topic: self._read_ends(topic) for topic in self._view.table_topics.values()}
+        for topic in self._view.route:
+            deadline = time.monotonic() + self._patience_seconds(self._settings.worker.group)
+            # The changes of one step are only complete when the step before it has published them.
+            own_ends = ends.get(topic) or self._read_ends(topic)
+            while not self._has_reached(self._checkpoints.poll(), topic, own_ends):
+                if time.monotonic() >= deadline:
+                    yield f"workers have not caught up with {topic}; start them, or increase --wait"
+                    return
+                self._report(ProgressStep(self._view.name, f"waiting for the checkpoints of {topic}"))
+                time.sleep(POLL_SECONDS)
+
+    def _has_reached(self, manifests: Mapping[StateId, Manifest], topic: str, ends: Sequence[int]) -> bool:
+        ledgers = {
+            at.partition: manifest.ledger.get(self._view.name, {})
+            for at, manifest in manifests.items()
+            if at.topic == topic
+        }
+        return all(
+            ledgers.get(partition, {}).get("covered", 0) >= end and has_published(ledgers.get(partition, {}), end)
+            for partition, end in enumerate(ends)
+        )
+
+    def _wait_for_sinks(self) -> Iterator[str]:
+        group = self._settings.sink.group
+        patience = Patience(total_seconds=self._patience_seconds(group))
+        waiting = GroupProgress(self._settings.kafka).wait_for_sink(
+            group, [self._view.result_topic], patience, self._report
+        )
+        if behind := asyncio.run(waiting):
+            yield f"sinks have not written {sum(at.lag for at in behind):,} of its changes; start them, or increase --wait"
+
+    def _patience_seconds(self, group: str) -> float:
+        return self._options.wait_seconds if self._admin.describe_group(group).members else 0.0
+
+    def _read_ends(self, topic: str) -> tuple[int, ...]:
+        return read_logs(self._settings, [topic])[topic].end_offsets
+
+    async def _find_published_groups(
+        self, comparison: ViewComparison, firsts: Sequence[int], registry: Registry
+    ) -> set[str]:
+        """Return the groups of the result topic's records from some offsets on."""
+        layout = self._view.layout
+        topic = self._view.result_topic
+        decoder = Decoder(self._catalog.schema_of(topic), registry)
+        groups = set()
+        async with TopicSource(self._settings.kafka, topic) as source:
+            async for batch in source.read(dict(enumerate(zip(firsts, self._read_ends(topic), strict=False)))):
+                events = decoder.decode(batch.columns())
+                cells = fields_to_cells(layout, events.columns).filter(pa.array(events.ok))
+                groups |= comparison.list_groups(restore_rows(layout, cells))
+        return groups

@@ -1,0 +1,144 @@
+"""Find the views that are known to differ from their SELECT, because records are lost to them.
+
+Whoever accepts a loss records it: `fluvial apply` in the rebuild, a worker in its checkpoint, a copier in its position, and a
+sink in the topic of the deployment. All but the copier's belong to one generation of the view, so a rebuild ends them.
+A loss that nobody has accepted yet keeps its view from running, and shows in the first offsets of the log.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from fluvial.producers.external.positions import read_positions
+from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.left_out import IS_LEFT_OUT
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import KafkaAdmin, partitions_of
+from fluvial.transport.deployment import AcceptedLoss, Rebuild, read_deployment
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.sink_gaps import read_sink_gaps
+
+
+@dataclass(frozen=True, slots=True)
+class IncompleteView:
+    """A view, and what it lacks."""
+
+    view: str
+    lacks: tuple[str, ...]
+
+    @property
+    def problem(self) -> str:
+        """All of that as a sentence."""
+        return f"view {self.view} is incomplete: it lacks {'; and '.join(self.lacks)}"
+
+    @property
+    def hint(self) -> str:
+        """How to complete it."""
+        return f"`fluvial apply --rebuild {self.view}` completes it, if Kafka or an archive (--archive) has all records"
+
+
+def find_incomplete_views(
+    settings: Settings, views: Sequence[PlannedView], manifests: Mapping[StateId, Manifest] | None = None
+) -> tuple[IncompleteView, ...]:
+    """Return those of some views that are incomplete. The newest checkpoints are read unless they are given. Blocking.
+
+    Raises:
+        FluvialError: Kafka does not answer.
+    """
+    if not views:
+        return ()
+    deployment = read_deployment(settings)
+    admin = KafkaAdmin.connect(settings.kafka)
+    partition_counts = admin.partition_counts()
+    partitions = partitions_of(
+        {topic: partition_counts.get(topic, 0) for view in views for topic in view.topics.values()}
+    )
+    first_offsets = admin.first_offsets(partitions) if partitions else {}
+    checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    if manifests is None and checkpoints in partition_counts:
+        places = [StateId(topic, partition, deployment.recorded_generation) for topic, partition in partitions]
+        manifests = CheckpointFollower(settings.kafka, checkpoints, partition_counts[checkpoints], places).poll()
+    manifests = manifests or {}
+    sink_gaps = read_sink_gaps(settings)
+    copier_gaps = read_copier_gaps(settings.kafka, views)
+    incomplete_views = []
+    for view in views:
+        generation = deployment.recorded_generation + deployment.raised_by(view.name)
+        rebuild = deployment.rebuilds.get(view.name)
+        lacks = describe_losses(rebuild) if rebuild else []
+        lacks += [gap.description for gap in copier_gaps if gap.topic in view.table_topics.values()]
+        lacks += describe_worker_gaps(view.name, generation, manifests)
+        if rebuild is None or rebuild.status == "done":
+            lacks += _describe_unread_records(view, rebuild, manifests, first_offsets)
+        if sink_gaps.get(view.result_topic) == generation:
+            lacks.append(f"changes in {view.result_topic} that a sink has skipped")
+        if lacks:
+            incomplete_views.append(IncompleteView(view.name, tuple(dict.fromkeys(lacks))))
+    return tuple(incomplete_views)
+
+
+def read_copier_gaps(kafka: KafkaSettings, views: Sequence[PlannedView]) -> list[AcceptedLoss]:
+    """Return what the copies of external topics lack, among the tables of some views. Blocking."""
+    copies = sorted({table.topic for view in views for table in view.tables.values() if table.source})
+    return [
+        AcceptedLoss(
+            "lost", topic, f"up to {position.skipped:,} records of {position.source} that a copier has skipped"
+        )
+        for topic, position in read_positions(kafka, copies).items()
+        if position.skipped
+    ]
+
+
+def describe_losses(rebuild: Rebuild) -> list[str]:
+    """Return what the table of a view lacks because of its last rebuild, or until that has ended."""
+    losses = [loss for loss in rebuild.losses if loss.kind != "former" or rebuild.is_unfinished]
+    described_topics = {loss.topic for loss in losses}
+    # Version 0.3 has only recorded where a rebuild starts.
+    return [loss.description for loss in losses] + [
+        f"up to {sum(table.first_offsets):,} records of {table.topic} that Kafka has deleted"
+        for table in rebuild.tables
+        if any(table.first_offsets) and table.topic not in described_topics
+    ]
+
+
+def describe_worker_gaps(view: str, generation: int, manifests: Mapping[StateId, Manifest]) -> Iterator[str]:
+    """Yield what workers have skipped in one generation of a view, for each of its topics."""
+    skipped_by_topic = Counter[str]()
+    for place, manifest in manifests.items():
+        component = manifest.values["components"].get(view)
+        if component and component.get("generation", place.generation) == generation:
+            # Version 0.3 has only counted them for the whole partition.
+            skipped_by_topic[place.topic] += component.get("skipped", manifest.values.get("skipped", 0))
+    for topic, count in sorted(skipped_by_topic.items()):
+        if count:
+            yield f"up to {count:,} records of {topic} that a worker has skipped"
+
+
+def _describe_unread_records(
+    view: PlannedView,
+    rebuild: Rebuild | None,
+    manifests: Mapping[StateId, Manifest],
+    first_offsets: Mapping[PartitionId, int],
+) -> Iterator[str]:
+    """Yield what Kafka has deleted while workers did not run a view. One that runs may be ahead of its checkpoints."""
+    next_offsets = {
+        (table.topic, partition): offset
+        for table in (rebuild.tables if rebuild else ())
+        for partition, offset in enumerate(table.first_offsets)
+    }
+    running_partitions = set()
+    for place, manifest in manifests.items():
+        if component := manifest.values["components"].get(view.name):
+            next_offsets[place.topic, place.partition] = component["next_offset"]
+            if not component.get(IS_LEFT_OUT):
+                running_partitions.add((place.topic, place.partition))
+    shortened_topics = {
+        partition[0]
+        for partition, first_offset in first_offsets.items()
+        if partition not in running_partitions and next_offsets.get(partition, 0) < first_offset
+    }
+    for topic in view.topics.values():
+        if topic in shortened_topics:
+            yield f"records of {topic} that Kafka has deleted, without which workers do not run it"

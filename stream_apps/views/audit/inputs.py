@@ -1,0 +1,110 @@
+"""Reads the records of a view's tables into its `ViewReference`, from the archive and from the log."""
+
+import asyncio
+from collections.abc import Mapping
+
+import numpy as np
+
+from fluvial.avro.decoder import Decoder
+from fluvial.columnar.records import before_offset
+from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
+from fluvial.log.bounds import Log, read_logs
+from fluvial.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
+from fluvial.plan.plans import TopicPlan
+from fluvial.settings import Settings
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.operators.batch import EVENT
+from fluvial.stream_apps.validation import validate_records
+from fluvial.stream_apps.views.audit.reference import ViewReference
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.transport.deployment import APPLY_HINT
+from fluvial.transport.erased import read_erased, without_erased
+
+
+class TableInput:
+    """Reads one table. Blocking; methods raise a `FluvialError` if Kafka, the registry or the archive fails."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        table: SqlTable,
+        plan: TopicPlan,
+        decoder: Decoder,
+        archive: str,
+        report: ReportProgress,
+    ) -> None:
+        self._settings = settings
+        self._table = table
+        self._plan = plan
+        self._decoder = decoder
+        self._report = report
+        self._log = self._read_log()
+        self._archive = archive
+        self._archived = (
+            archived_ranges(archive, table.topic, self._log) if archive and any(self._log.first_offsets) else {}
+        )
+        self._erased = read_erased(settings.kafka, [table.topic])
+
+    def find_doubt(self, manifests: Mapping[StateId, Manifest]) -> str | None:
+        """Return why some of its records cannot be read, if so. ``manifests`` are checkpoints that are older than this object."""
+        topic = self._table.topic
+        ends = dict(enumerate(self._log.end_offsets))
+        for place, manifest in manifests.items():
+            is_recreated = manifest.values.get("topic_id") not in (None, "", self._log.topic_id)
+            if place.topic == topic and (is_recreated or manifest.next_offset > ends.get(place.partition, 0)):
+                return f"{topic} has lost records that the workers have read; {APPLY_HINT}"
+        deleted_count = sum(
+            self._archived[partition][0] if partition in self._archived else first
+            for partition, first in enumerate(self._log.first_offsets)
+        )
+        if deleted_count:
+            return f"Kafka has deleted {deleted_count:,} records of {topic}; set worker.archive to an archive that has them"
+        return None
+
+    def read_history(self, reference: ViewReference) -> None:
+        """Add all records until the creation of this object. Call `find_doubt` first."""
+        topic = self._table.topic
+        if self._archived:
+            in_archive = {partition: (0, self._log.first_offsets[partition]) for partition in self._archived}
+            asyncio.run(self._read(ArchiveSource(self._archive, topic), in_archive, reference))
+        in_log = dict(enumerate(zip(self._log.first_offsets, self._log.end_offsets, strict=True)))
+        asyncio.run(self._read(TopicSource(self._settings.kafka, topic), in_log, reference))
+
+    def read_news(self, reference: ViewReference) -> int:
+        """Add the records that have arrived since, and return the number of events among them."""
+        ranges = dict(enumerate(zip(self._log.end_offsets, self._read_log().end_offsets, strict=False)))
+        return asyncio.run(self._read(TopicSource(self._settings.kafka, self._table.topic), ranges, reference))
+
+    def _read_log(self) -> Log:
+        return read_logs(self._settings, [self._table.topic])[self._table.topic]
+
+    async def _read(self, source: LogSource, ranges: Mapping[int, tuple[int, int]], reference: ViewReference) -> int:
+        ranges = {partition: (first, end) for partition, (first, end) in ranges.items() if first < end}
+        if not ranges:
+            return 0
+        schema = reference.schema_of(self._table.name)
+        max_ahead_ms = int(self._settings.worker.max_ahead_seconds * 1000)
+        meter = ProgressMeter(self._report, source.name, "records", sum(end - first for first, end in ranges.values()))
+        count = 0
+        async with source:
+            async for fetched in source.read(ranges):
+                first, end = ranges[fetched.partition]
+                records = without_erased(before_offset(fetched.columns(), end), self._erased)
+                batch, _ = validate_records(
+                    records,
+                    self._decoder.decode(records),
+                    self._plan,
+                    max_ahead_ms=max_ahead_ms,
+                    upstream_partitions=len(self._plan.upstream_topics),
+                )
+                rows = np.flatnonzero((batch.kind == EVENT) & (batch.offset >= first))
+                if len(rows):
+                    reference.add_records(
+                        self._table.name, events_to_arrow(self._table, batch.events, rows, schema), fetched.partition
+                    )
+                count += len(rows)
+                meter.add(len(records))
+        meter.finish()
+        return count

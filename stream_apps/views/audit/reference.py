@@ -1,0 +1,224 @@
+"""What a view must contain: DuckDB runs its own text over the records of its tables. Neither plan nor operator take part."""
+
+import math
+from bisect import bisect
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import count, takewhile
+from typing import Any, Literal
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+
+from fluvial.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
+from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.plan.database import quote_name
+from fluvial.stream_apps.views.plan.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
+from fluvial.stream_apps.views.plan.metering import meter_query
+from fluvial.stream_apps.views.plan.table_schemas import origin_columns
+
+Row = Sequence[Any]
+
+# Sums of doubles depend on the order of their terms. The absolute tolerance is for those that cancel to zero.
+RELATIVE_TOLERANCE = 1e-9
+ABSOLUTE_TOLERANCE = 1e-12
+_ARRIVAL = "__arrival"
+_PARTITION = "__partition"
+
+
+class ViewReference:
+    """Defines tables and views as temporary objects of a connection to a database of `open_database`.
+
+    ``views`` come after those that they read: ``(*planned.upstream, planned.declared)``.
+    """
+
+    def __init__(self, connection: Any, tables: Iterable[SqlTable], views: Iterable[View] = ()) -> None:
+        self._connection = connection
+        self._batch_numbers = count()
+        for table in tables:
+            columns = ", ".join(
+                f"{quote_name(column.name)} {column.type}" for column in (*table.columns, *origin_columns(table))
+            )
+            self._execute(
+                f"CREATE TEMP TABLE {_log_of(table.name)} "
+                f"({columns}, {_ARRIVAL} BIGINT, {_PARTITION} INTEGER, {TOMBSTONE} BOOLEAN)"
+            )
+            self._execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS {_select_current_rows(table)}")
+        self._views = {view.name: view for view in views}
+        for view in self._views.values():
+            self._execute(f"CREATE TEMP VIEW {quote_name(view.name)} AS {view.select}")
+
+    def schema_of(self, table_name: str) -> pa.Schema:
+        """Return the schema of a table's records: its columns and `TOMBSTONE`."""
+        return (
+            self._connection.sql(f"FROM {_log_of(table_name)} SELECT * EXCLUDE ({_ARRIVAL}, {_PARTITION}) LIMIT 0")
+            .to_arrow_table()
+            .schema
+        )
+
+    def add_records(self, table_name: str, records: pa.Table, partition: int = 0) -> None:
+        """Append records, those of each partition in the order of the log. Columns that they lack are null."""
+        arrivals = pa.array((next(self._batch_numbers) << 32) + np.arange(len(records)))
+        self._connection.register("__records", records.append_column(_ARRIVAL, arrivals))
+        self._execute(f"INSERT INTO {_log_of(table_name)} BY NAME FROM __records SELECT *, {partition} AS {_PARTITION}")
+        self._connection.unregister("__records")
+
+    def check_limits(self, view_name: str) -> None:
+        """Raise a `LimitExceededError` if computing a view would build values that exhaust the memory.
+
+        This is a separate run, so that the expected rows come from the unchanged text.
+        """
+        if all(meter_query(view.select) == view.select for view in self._views.values()):
+            return
+        definitions = (f"{quote_name(name)} AS ({meter_query(view.select)}\n)" for name, view in self._views.items())
+        limits = Limits(value_bytes=MAX_RESULT_BYTES, is_per_vector=True)
+        with enforce_limits(limits), suppress(duckdb.BinderException, duckdb.ParserException):
+            self._execute(f"WITH {', '.join(definitions)} FROM {quote_name(view_name)} SELECT max(hash(COLUMNS(*)))")
+
+    def compute(self, view_name: str, text_columns: Iterable[str] = ()) -> pa.Table:
+        """Return the rows of a view, with some columns as text. Raises DuckDB's error if an expression fails for any row."""
+        self.check_limits(view_name)
+        texts = ", ".join(f"{column}::VARCHAR AS {column}" for column in map(quote_name, text_columns))
+        columns = f"* REPLACE ({texts})" if texts else "*"
+        return self._connection.sql(f"SELECT {columns} FROM {quote_name(view_name)}").to_arrow_table()  # noqa: S608 -- quoted
+
+    def sort_table(self, table: SqlTable, direction: Literal["ASC", "DESC"]) -> None:
+        """Let views read a table in another order. SQL leaves ties open, so rows that change then have no single right value."""
+        rows = f"FROM ({_select_current_rows(table)}) ORDER BY ALL {direction}"
+        self._execute(f"CREATE OR REPLACE TEMP VIEW {quote_name(table.name)} AS {rows}")
+
+    def _execute(self, statement: str) -> None:
+        self._connection.execute(statement).fetchall()
+
+
+def _log_of(table_name: str) -> str:
+    return quote_name(f"__log_{table_name}")
+
+
+def _select_current_rows(table: SqlTable) -> str:
+    """Return the query for the newest version of each primary key, or the first event of each identity."""
+    columns = ", ".join(quote_name(column.name) for column in table.columns)
+    records = f"SELECT {columns} FROM {_log_of(table.name)}"  # noqa: S608 -- quoted
+    if table.primary_key:
+        key = ", ".join(map(quote_name, table.primary_key))
+        order = ", ".join(f"{quote_name(name)} DESC NULLS LAST" for name in (*table.version, _ARRIVAL))
+        exists = " AND ".join(f"{quote_name(name)} IS NOT true" for name in (TOMBSTONE, table.deleted) if name)
+        if table.has_change_data:
+            return f"{records} WHERE {exists} AND {_ARRIVAL} IN ({_select_current_arrivals(_log_of(table.name), key)})"
+        # A tombstone without a version deletes whatever precedes it in the log.
+        has_no_version = " AND ".join([TOMBSTONE, *(f"{quote_name(name)} IS NULL" for name in table.version)])
+        exists += f" AND {_ARRIVAL} > max(if({has_no_version}, {_ARRIVAL}, -1)) OVER (PARTITION BY {key})"
+        return f"{records} QUALIFY row_number() OVER (PARTITION BY {key} ORDER BY {order}) = 1 AND {exists}"
+    if not table.identity:
+        return records
+    parts = [quote_name(part) if isinstance(part, str) else _first_value(part) for part in table.identity]
+    is_first = f"row_number() OVER (PARTITION BY {', '.join(parts)} ORDER BY {_ARRIVAL}) = 1"
+    return f"{records} QUALIFY {' OR '.join([is_first, *(f'{part} IS NULL' for part in parts)])}"
+
+
+def _select_current_arrivals(log: str, key: str) -> str:
+    """Return the query for the `_ARRIVAL` of each current row of change data. ``log`` and ``key`` are quoted."""
+    return f"""
+        WITH __steps AS (
+            SELECT {key}, {_PARTITION}, {{
+                arrival: {_ARRIVAL}, place: {SOURCE_POSITION}, ms: {SOURCE_MS}, is_snapshot: {IS_SNAPSHOT} IS true,
+                truncates: {IS_TRUNCATION} IS true, deletes: {TOMBSTONE} IS true, skips_tombstone: false
+            }} AS __step FROM {log}
+        ), __histories AS (
+            FROM __steps WHERE NOT __step.truncates
+            UNION ALL BY NAME
+            FROM (SELECT DISTINCT {key}, {_PARTITION} FROM __steps WHERE NOT __step.truncates)
+            JOIN (SELECT {_PARTITION}, __step FROM __steps WHERE __step.truncates) USING ({_PARTITION})
+        ), __outcomes AS (
+            SELECT list_reduce(list(__step ORDER BY __step.arrival), lambda __old, __new: CASE
+                WHEN __new.deletes AND __new.ms IS NULL AND NOT __new.truncates THEN
+                    struct_update(__old, deletes := __old.deletes OR NOT __old.skips_tombstone, skips_tombstone := false)
+                WHEN (CASE
+                    WHEN __new.place IS NULL OR __old.place IS NULL THEN
+                        (__new.truncates OR __old.truncates) AND __new.ms < __old.ms
+                    WHEN __new.is_snapshot OR __new.truncates OR NOT __old.is_snapshot THEN
+                        __new.place < __old.place AND __new.ms <= __old.ms
+                END) IS NOT true THEN __new
+                WHEN __new.truncates THEN __old
+                ELSE struct_update(__old, skips_tombstone := __new.deletes)
+            END) AS outcome FROM __histories GROUP BY {key}, {_PARTITION}
+        )
+        SELECT outcome.arrival FROM __outcomes WHERE NOT outcome.deletes"""  # noqa: S608 -- quoted
+
+
+def _first_value(columns: Sequence[str]) -> str:
+    """Return the expression for the first value that is not null. Equal values of different columns differ."""
+    return f"coalesce({', '.join(f'{number} || chr(32) || {quote_name(name)}::VARCHAR' for number, name in enumerate(columns))})"
+
+
+@dataclass(frozen=True, slots=True)
+class RowDifference:
+    """The rows that a table lacks, and those that it should not have. True if there are any."""
+
+    missing: list[Row]
+    unexpected: list[Row]
+
+    def __bool__(self) -> bool:
+        return bool(self.missing or self.unexpected)
+
+    def __str__(self) -> str:
+        kinds = {"missing": self.missing, "unexpected": self.unexpected}
+        return "; ".join(f"{len(rows)} {kind}, such as {rows[0]}" for kind, rows in kinds.items() if rows)
+
+
+def list_rows(rows: pa.Table) -> list[Row]:
+    """Return each row as a tuple."""
+    return list(zip(*(column.to_pylist() for column in rows.columns), strict=True))
+
+
+def compare_rows(expected: Iterable[Row], actual: Iterable[Row]) -> RowDifference:
+    """Compare two multisets of rows. NaN equals NaN, and doubles agree within the tolerances, also in lists and structs."""
+    # By the other values of a row, and then by its doubles: how much more often it is expected than present.
+    surpluses: defaultdict[Any, Counter[tuple[float, ...]]] = defaultdict(Counter)
+    originals = {}
+    for sign, rows in ((1, expected), (-1, actual)):
+        for row in rows:
+            collected: list[float] = []
+            exact_values = _extract_doubles(row, collected)
+            surpluses[exact_values][tuple(collected)] += sign
+            originals[exact_values, tuple(collected)] = row
+    difference = RowDifference([], [])
+    for exact_values, surplus in surpluses.items():
+        unmatched = sorted((-surplus).elements())
+        for doubles in sorted(surplus.elements(), reverse=True):
+            if not _remove_close(unmatched, doubles):
+                difference.missing.append(originals[exact_values, doubles])
+        difference.unexpected.extend(originals[exact_values, doubles] for doubles in unmatched)
+    return difference
+
+
+def _extract_doubles(value: Any, doubles: list[float]) -> Any:
+    """Move the finite doubles of a value to ``doubles``, and return the rest in a hashable form."""
+    if isinstance(value, dict):
+        value = list(value.items())
+    if isinstance(value, list | tuple):
+        return tuple(_extract_doubles(item, doubles) for item in value)
+    if not isinstance(value, float):
+        return value
+    if not math.isfinite(value):
+        return float, str(value)
+    doubles.append(value)
+    return float
+
+
+def _remove_close(ascending: list[tuple[float, ...]], doubles: tuple[float, ...]) -> bool:
+    """Remove one item that agrees with ``doubles``; return whether there was one."""
+    place = bisect(ascending, doubles)
+    for indexes in (range(place, len(ascending)), reversed(range(place))):
+        for index in takewhile(lambda index: _is_close(ascending[index][0], doubles[0]), indexes):
+            if all(map(_is_close, ascending[index], doubles)):
+                del ascending[index]
+                return True
+    return False
+
+
+def _is_close(first: float, second: float) -> bool:
+    return math.isclose(first, second, rel_tol=RELATIVE_TOLERANCE, abs_tol=ABSOLUTE_TOLERANCE)

@@ -1,0 +1,311 @@
+"""Passes changes through the nodes of a view that run in one partition. It knows nothing of Kafka."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from itertools import chain
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.erase.state import Purges
+from fluvial.stream_apps.views.nodes.accumulating import Accumulator
+from fluvial.stream_apps.views.nodes.folding import Folder
+from fluvial.stream_apps.views.nodes.joining import Joiner
+from fluvial.stream_apps.views.nodes.map_queue import MapQueue
+from fluvial.stream_apps.views.nodes.ranking import Ranker
+from fluvial.stream_apps.views.nodes.recomputing import INITIAL_MEMORY_MB, Recomputer
+from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.nodes.summaries import Summary
+from fluvial.stream_apps.views.plan.nodes import (
+    ID,
+    SIGN,
+    Accumulate,
+    DeltaJoin,
+    Exchange,
+    Fold,
+    Leaders,
+    Map,
+    Node,
+    Recompute,
+    Scan,
+)
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.storage.changes import (
+    Failure,
+    chain_changes,
+    consolidate,
+    measure_rows,
+    numbers_of,
+    take_rows,
+    with_columns,
+)
+from fluvial.stream_apps.views.storage.hashing import mix
+from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.stream_apps.views.tables.packing import can_wait
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.workspace import Workspace
+
+# Where the changes of the table arrive. Those of an exchange arrive under its number.
+TABLE = -1
+# While a node is behind, a refresh runs the nodes again: at most so often, and until it has so much to publish.
+PASSES_PER_REFRESH = 8
+OUTPUT_BYTES = 8 << 20
+
+
+@dataclass(slots=True)
+class Refreshed:
+    """The outcome of a refresh.
+
+    Attributes:
+        result: the changes of the view, with the names of its columns. An id has at most one removal and then one addition.
+        exchanged: the changes to send, by the number of their exchange.
+        purged: the exchanges whose receivers must purge their stores after these changes.
+        last_changes: ``result`` with all columns of the last node, under their names in the plan.
+    """
+
+    result: pa.Table | None = None
+    exchanged: dict[int, pa.Table] = field(default_factory=dict)
+    failures: list[Failure] = field(default_factory=list)
+    purged: list[int] = field(default_factory=list)
+    last_changes: pa.Table | None = None
+
+
+class Dataflow:
+    """The nodes of one place. Its output follows from the changes, and from where the refreshes are between them."""
+
+    def __init__(
+        self, view: PlannedView, place: str, partition: int, workspace: Workspace, table: StoredTable | None
+    ) -> None:
+        self._view = view
+        self._place = place
+        self._workspace = workspace
+        own = {number: node for number, node in enumerate(view.nodes) if node.traits.place == place}
+        self._maps = {
+            number: MapQueue(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
+        }
+        self._table = table
+        self._last_readers = {one: node for node in view.nodes for one in node.inputs}
+        self.stateful = {
+            number: self._open_node(node, partition) for number, node in own.items() if isinstance(node, Recompute)
+        }
+        self.purges = Purges(view, place)
+        #: The changes since the last refresh.
+        self.inbox: dict[int, list[Segment]] = {}
+        #: The limit that decides which groups are too large. Only marks change it, so it follows from the log.
+        self.memory_mb = INITIAL_MEMORY_MB
+        self._recomputers = [runner for runner in self.stateful.values() if isinstance(runner, Recomputer)]
+        # The oversized rows of nodes that do not notice when such a row is removed.
+        self._untracked_oversized = 0
+
+    def _open_node(self, node: Recompute, partition: int) -> StatefulNode:
+        arguments = (self._view.types, self._workspace, partition)
+        match node:
+            case Fold():
+                return Folder(node, *arguments)
+            case Accumulate():
+                return Accumulator(node, *arguments)
+            case Leaders():
+                return Ranker(node, *arguments)
+            case DeltaJoin():
+                return Joiner(node, *arguments)
+        return Recomputer(node, *arguments)
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether a refresh has anything to do."""
+        has_changes = bool(self.inbox or self.purges.pending or self._postponed)
+        return has_changes or any(runner.is_dirty for runner in self.stateful.values())
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the last refresh has left work that waiting would not reduce."""
+        return any(runner.is_behind() for runner in self.stateful.values())
+
+    @property
+    def _postponed(self) -> dict[int, list[Segment]]:
+        return {number: queue.waiting for number, queue in self._maps.items() if queue.waiting}
+
+    @property
+    def needs_memory(self) -> bool:
+        """Whether it leaves out groups that a higher memory limit may bring back."""
+        return any(len(runner.oversized) for runner in self._recomputers)
+
+    def count_oversized(self) -> int:
+        """Return how many rows and groups are left out because they exceed a limit."""
+        rows = sum(len(queue.oversized_ids) for queue in self._maps.values())
+        groups = sum(len(runner.oversized) for runner in self._recomputers)
+        return rows + groups + self._untracked_oversized
+
+    def set_memory(self, memory_mb: int) -> None:
+        """Apply the memory limit of a mark."""
+        self.memory_mb = memory_mb
+        for runner in self._recomputers:
+            runner.set_memory(memory_mb)
+
+    def receive(self, channel: int, changes: pa.Buffer) -> None:
+        """Keep serialized changes of `TABLE` or of an exchange for the next refresh. No bytes mean a purge."""
+        if not changes.size:
+            self.purges.pending.add(channel)
+            return
+        self.inbox.setdefault(channel, []).append(Segment(self._workspace, changes, is_brief=True))
+
+    def refresh(self, *, is_backlog: bool) -> Refreshed:
+        """Run all nodes. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
+        view = self._view
+        packs = self.inbox.get(TABLE) if is_backlog and view.fold_of(self._place) else None
+        if packs and can_wait(pa.concat_tables(one.open() for one in packs)):
+            return Refreshed()
+        arrived = {channel: self._read_inbox(channel) for channel in self.inbox}
+        self.inbox = {}
+        passes = [self._run_nodes(arrived, is_backlog=is_backlog)]
+        # Joined rows are larger than their records, but later nodes often reduce them again.
+        while self.is_behind and len(passes) < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES:
+            passes.append(self._run_nodes({}, is_backlog=is_backlog))
+        failures = [failure for one in passes for failure in one.failures]
+        refreshed = Refreshed(failures=self._add_keys(failures, arrived.get(TABLE)))
+        for number in sorted({number for one in passes for number in one.exchanged}):
+            if len(changes := chain_changes([one.exchanged[number] for one in passes if number in one.exchanged])):
+                refreshed.exchanged[number] = changes
+        results = [one.last_changes for one in passes if one.last_changes is not None]
+        if results and len(result := chain_changes(results)):
+            refreshed.last_changes = result
+            refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
+        refreshed.purged = self.purges.advance(self.stateful, self._postponed)
+        return refreshed
+
+    def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:
+        """Name the oversized rows of the table by their keys, which a node lacks if the query does not read them."""
+        row_ids = {failure.table_row_id for failure in failures} - {None}
+        if not row_ids or self._table is None or self._view.fold_of(self._place):
+            return failures
+        declared = self._table.declared
+        names = [name for name in dict.fromkeys((declared.key, *declared.primary_key)) if name]
+        keys: dict[int | None, dict[str, str | None]] = {}
+        # The store is only read for a row that has waited since an earlier refresh.
+        for rows in chain([] if table_changes is None else [table_changes], self._table.store.scan()):
+            for row in take_rows(rows.select([ID, *names]), np.isin(numbers_of(rows, ID), list(row_ids))).to_pylist():
+                keys[row[ID]] = {name: None if row[name] is None else str(row[name]) for name in names}
+            if len(keys) == len(row_ids):
+                break
+        return [replace(one, values={**keys.get(one.table_row_id, {}), **one.values}) for one in failures]
+
+    def _read_inbox(self, channel: int) -> pa.Table:
+        changes = pa.concat_tables(segment.open(self._columns_of(channel)) for segment in self.inbox[channel])
+        # These find the net effect themselves, and the order of an exchange's changes follows from the log.
+        if channel != TABLE and isinstance(self._last_readers.get(self._view.nodes[channel]), DeltaJoin | Accumulate):
+            return changes
+        return consolidate(changes)
+
+    def _run_nodes(self, arrived: dict[int, pa.Table], *, is_backlog: bool) -> Refreshed:
+        """Let each node do one portion. The outcome has neither ``result`` nor ``purged``."""
+        view = self._view
+        refreshed = Refreshed()
+        outputs: dict[Node, pa.Table] = {}
+        for number, node in enumerate(view.nodes):
+            inputs = [outputs.get(one) for one in node.inputs]
+            outputs = {one: changes for one, changes in outputs.items() if self._last_readers[one] is not node}
+            if isinstance(node, Exchange) and inputs[0] is not None:
+                refreshed.exchanged[number] = inputs[0]
+            if node.traits.place != self._place:
+                continue
+            if isinstance(node, Recompute):
+                changes = self._refresh_node(number, inputs, refreshed.failures, is_backlog=is_backlog)
+            elif isinstance(node, Exchange):
+                changes = arrived.get(number)
+            elif isinstance(node, Scan) and view.fold_of(node.table):
+                changes = arrived.get(TABLE)
+            elif isinstance(node, Scan):
+                changes = _rename(arrived[TABLE], list(node.fields.values()), list(node.fields)) if arrived else None
+            elif isinstance(node, Map):
+                changes = self._maps[number].refresh(inputs[0], refreshed.failures)
+            else:
+                changes = _unite(inputs)
+            if changes is not None and len(changes):
+                outputs[node] = changes
+        refreshed.last_changes = outputs.get(view.nodes[-1])
+        return refreshed
+
+    def _refresh_node(
+        self, number: int, inputs: list[pa.Table | None], failures: list[Failure], *, is_backlog: bool
+    ) -> pa.Table:
+        runner = self.stateful[number]
+        earlier_failures = len(failures)
+        changes = runner.refresh(inputs, failures, is_backlog=is_backlog)
+        if isinstance(runner, Folder | Joiner):
+            self._untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
+        if isinstance(runner, Summary) and runner.needs_input:
+            parts = self._read_again(self._view.nodes[number].inputs[0])
+            if parts is not None:
+                return pa.concat_tables([changes, runner.recompute_stale(parts)])
+        return changes
+
+    def _read_again(self, node: Node) -> Iterator[pa.Table] | None:
+        """Return all rows that a node has passed on, in parts; None while a node has changes left."""
+        number = self._view.nodes.index(node)
+        if isinstance(node, Scan):
+            assert self._table is not None
+            return (_rename(rows, list(node.fields.values()), list(node.fields)) for rows in self._table.store.scan())
+        if isinstance(node, Map):
+            parts = self._read_again(node.inputs[0])
+            queue = self._maps[number]
+            return None if parts is None or queue.waiting else queue.map_again(parts)
+        joiner = self.stateful[number]
+        assert isinstance(joiner, Joiner)
+        return None if joiner.is_dirty else joiner.read_output()
+
+    def _columns_of(self, channel: int) -> list[str] | None:
+        """Return the names of a channel's columns; None for those of the table."""
+        if channel == TABLE:
+            return None
+        return [ID, SIGN, *self._view.nodes[channel].columns]
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        state: State = {
+            f"inbox.{channel}.{number}": segment.state()
+            for channel, segments in (self.inbox | self._postponed).items()
+            for number, segment in enumerate(segments)
+        }
+        state["limits"] = np.array([self.memory_mb, self._untracked_oversized], np.int64)
+        for number, queue in self._maps.items():
+            if queue.oversized_ids:
+                state[f"oversized.{number}"] = np.array(sorted(queue.oversized_ids), np.int64)
+        for number, runner in self.stateful.items():
+            state |= with_prefix(f"node{number}", runner.state())
+        return state | self.purges.state()
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self.purges.restore(arrays)
+        for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
+            segments = self._maps[channel].waiting if channel in self._maps else self.inbox.setdefault(channel, [])
+            segments.append(Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"]))
+        for name, row_ids in part_of("oversized", arrays).items():
+            self._maps[int(name)].oversized_ids = set(row_ids.tolist())
+        memory_mb = self._workspace.memory_bytes >> 20
+        if "limits" in arrays:  # checkpoints of 0.3 lack them
+            memory_mb, self._untracked_oversized = arrays["limits"].tolist()
+        self.set_memory(memory_mb)
+        for number, runner in self.stateful.items():
+            runner.restore(part_of(f"node{number}", arrays))
+
+
+def _measure_output(passes: list[Refreshed]) -> int:
+    outputs = [changes for one in passes for changes in (one.last_changes, *one.exchanged.values())]
+    return sum(measure_rows(changes) for changes in outputs if changes is not None)
+
+
+def _rename(changes: pa.Table, old_names: list[str], new_names: list[str]) -> pa.Table:
+    return changes.select([ID, SIGN, *old_names]).rename_columns([ID, SIGN, *new_names])
+
+
+def _unite(inputs: list[pa.Table | None]) -> pa.Table | None:
+    # Two inputs may read the same rows.
+    parts = [
+        with_columns(rows, {ID: mix(numbers_of(rows, ID), number)})
+        for number, rows in enumerate(inputs)
+        if rows is not None
+    ]
+    return pa.concat_tables(parts) if parts else None

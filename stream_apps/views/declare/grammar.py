@@ -1,0 +1,73 @@
+"""Asks DuckDB about types, texts and the syntax of queries."""
+
+import json
+import re
+from functools import cache
+from typing import Any
+
+import duckdb
+
+from fluvial.stream_apps.views.declare.definitions import Location
+from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, TYPE_HABITS, find_habit
+from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
+from fluvial.stream_apps.views.declare.tokens import Token, tokenize
+
+_DEEP_LIST = re.compile(r"(\[[\s\d]*\]\s*){100}")
+
+
+@cache
+def _database() -> Any:
+    switched_off = ("enable_external_access", "autoload_known_extensions", "autoinstall_known_extensions")
+    return duckdb.connect(config={"threads": 1, **dict.fromkeys(switched_off, False)})
+
+
+def read_text(token: Token) -> str:
+    """Return the value of a string literal."""
+    if token.text.startswith("'"):
+        return token.text[1:-1].replace("''", "'")
+    with _database().cursor() as cursor:
+        try:
+            return str(cursor.execute(f"SELECT {token.text}").fetchall()[0][0])
+        except duckdb.Error:
+            token.location.refuse(f"{token.text} is not a text", "write it in single quotes")
+
+
+def read_type(text: str, location: Location) -> str:
+    """Return a type as DuckDB prints it: ``int8`` is ``BIGINT``."""
+    if _DEEP_LIST.search(text):
+        location.refuse("the type is nested too deeply", "use fewer levels of lists, or JSON")
+    with _database().cursor() as cursor:
+        try:
+            return str(cursor.sql(f"SELECT CAST(NULL AS {text})").types[0])
+        except duckdb.Error as error:
+            hint = str(error).partition(": ")[2].split("\n\n")[0].splitlines()[-1]
+            if habit := find_habit(tokenize(text, location), TYPE_HABITS):
+                hint = habit.hint
+            elif isinstance(error, duckdb.CatalogException):
+                hint = "use one such as VARCHAR, BOOLEAN, BIGINT, DOUBLE, DECIMAL(12, 2), DATE or TIMESTAMPTZ"
+            elif hint.startswith("syntax error"):
+                hint = "put a comma between columns"
+            location.refuse(f"{' '.join(text.split())} is not a type", hint)
+
+
+def check_syntax(select: str, location: Location, subject: str) -> None:
+    """Raise a `PipelineError` unless a text is one query. Its message begins with ``subject``."""
+    literal = select.replace("'", "''")
+    with _database().cursor() as cursor:
+        serialized = cursor.execute(f"SELECT json_serialize_sql('{literal}')").fetchall()[0][0]
+    try:
+        parsed = json.loads(serialized)
+    except RecursionError:
+        refuse_nesting(select, location, subject)
+    if is_depth_error(parsed.get("error_message", "")):
+        refuse_nesting(select, location, subject)
+    if not parsed["error"] and len(parsed["statements"]) == 1:
+        return
+    if habit := find_habit(tokenize(select, location), QUERY_HABITS):
+        habit.location.refuse(f"{subject}: {habit.words} cannot be used like this", habit.hint)
+    if parsed.get("error_type") != "parser":
+        location.refuse(f"{subject} is not one query", "write one SELECT after AS")
+    location.at_byte(select, int(parsed.get("position", 0))).refuse(
+        f"{subject}: {parsed['error_message'].rstrip('.')}",
+        "look for a missing comma or a misspelled keyword up to here; a name that is a keyword needs double quotes",
+    )

@@ -1,0 +1,125 @@
+"""What users of Flink, PostgreSQL, ksqlDB and RisingWave write out of habit, and what to write here.
+
+Each key is a pattern for tokens in upper case, with spaces between them. They only explain errors: valid SQL is never searched.
+"""
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from fluvial.stream_apps.views.declare.definitions import Location
+from fluvial.stream_apps.views.declare.tokens import Cursor, Token
+
+_LONGEST_PATTERN_TOKENS = 6
+_TUMBLE = "group by time_bucket(INTERVAL 1 HOUR, event_time)"
+_HOP = "write FROM hop(events, event_time, INTERVAL 1 HOUR, INTERVAL 5 MINUTE), size first, and group by window_start"
+_SESSION = "write FROM session(events, key, event_time, INTERVAL 30 MINUTE), and group by the key and window_start"
+_EXTERNAL = "read another system's topic with external = 'topic', format = 'json'; the brokers are a setting"
+_NO_WATERMARK = "remove it, and name the time in WITH (time = '…'); no event is too late for a view"
+
+STATEMENT_HABITS = {
+    r"CREATE (OR REPLACE )?(TEMP\w* )?VIEW": "write CREATE MATERIALIZED VIEW, or WITH for a step that needs no table",
+    r"CREATE (OR REPLACE )?(STREAM|SOURCE)": "write CREATE TABLE name (…) WITH (key = '…', time = '…')",
+    r"CREATE SINK": "remove it: each view is written to Cassandra",
+    r"CREATE (UNIQUE )?INDEX": "choose how a view is looked up: CREATE MATERIALIZED VIEW name WITH (key = '…') AS …",
+    r"CREATE (OR REPLACE )?(MACRO|FUNCTION)": "write the expression into the view, or into a view that others read",
+    r"INSERT|COPY|UPDATE|DELETE": "send rows with `fluvial import`, or derive them with CREATE MATERIALIZED VIEW",
+    r"ALTER|DROP": "edit the CREATE statement, then run `fluvial plan`",
+    r"REFRESH": "remove it: workers keep views up to date",
+    r"SET": "remove it; times are in UTC unless a view says AT TIME ZONE",
+    r"SELECT|WITH|FROM": "begin with CREATE MATERIALIZED VIEW name AS, or ask once with `fluvial sql`",
+    r"#|//": "begin a comment with --",
+}
+COLUMN_HABITS = {
+    r"WATERMARK FOR": _NO_WATERMARK,
+    r"(UNIQUE|CHECK) \(|FOREIGN KEY": "remove it; WITH (identity = '…') makes repeated events count once",
+}
+CONSTRAINT_HABITS = {
+    r"DEFAULT": "remove it, and use coalesce() in a view",
+    r"AS|GENERATED": "compute the column in a view",
+    r"CHECK": "remove it, and filter with WHERE in a view",
+    r"UNIQUE": "use PRIMARY KEY for rows that change, or WITH (identity = '…') for events",
+    r"REFERENCES": "remove it: any tables can be joined",
+    r"COLLATE": "use it in a view",
+    r"KEY": "name the record key in WITH (key = '…')",
+    r"METADATA|HEADER|HEADERS": "an external table reads these with fields = {'column': '$timestamp'}",
+    r"COMMENT": "begin a comment with --",
+}
+CLAUSE_HABITS = {
+    r"AS": "a query is declared with CREATE MATERIALIZED VIEW name AS …",
+    r"APPEND ONLY": "remove it: a table without a PRIMARY KEY is append-only",
+    r"(ROW )?FORMAT|FROM KAFKA|ENGINE": _EXTERNAL,
+    r"(PARTITION|PARTITIONED|DISTRIBUTED) BY": "name the record key in WITH (key = '…')",
+}
+TYPE_HABITS = {
+    r"TIMESTAMP_LTZ|WITH LOCAL|DATETIME64": "write TIMESTAMPTZ",
+    r"ARRAY|MULTISET|LIST": "write a list as VARCHAR[]",
+    r"(MAP|ROW|STRUCT) <": "use parentheses: MAP(VARCHAR, DOUBLE) or STRUCT(x DOUBLE, y DOUBLE)",
+    r"\w*SERIAL": "write BIGINT, and let the producer choose the values",
+    r"JSONB": "write JSON",
+    r"BYTES": "write BLOB",
+    r"MONEY|NUMBER": "write DECIMAL(18, 2)",
+}
+# These keys are patterns for the names of options.
+OPTION_HABITS = {
+    r"connector|(kafka_)?topic|properties\..*": _EXTERNAL,
+    r"(value|key)[._]format": "write format = 'json', 'avro', 'protobuf' or 'debezium', together with external",
+    r"scan\.startup\.mode": "write start = 'earliest' or 'latest', together with external",
+    r"timestamp|event_time|rowtime": "write time = '…'",
+    r"watermark|lateness|grace": _NO_WATERMARK,
+    r"partitions|replicas|retention.*": "remove it: that is a setting",
+    r"primary_key": "write PRIMARY KEY (…) after the columns",
+}
+QUERY_HABITS = {
+    r"EMIT (CHANGES|FINAL|ON)|WITH (NO )?DATA(?= ;)": "remove it: rows are updated whenever their input changes",
+    r"WINDOW TUMBLING|TUMBLE(_START|_END)?(?= \()": _TUMBLE,
+    r"WINDOW HOPPING|HOP_(START|END)(?= \()|HOP(?= \( (TABLE|\S+ , INTERVAL))": _HOP,
+    r"WINDOW SESSION|SESSION_(START|END)(?= \()|SESSION(?= \( (TABLE|\S+ , INTERVAL))": _SESSION,
+    r"CUMULATE(?= \()": f"{_TUMBLE}, and add up with sum(…) OVER (PARTITION BY day ORDER BY hour)",
+    r"FOR SYSTEM_TIME": "use ASOF JOIN for the version at an event's time, or JOIN for the current row",
+    r"WITHIN(?= [\d(])": "write ON … AND b.event_time BETWEEN a.event_time AND a.event_time + INTERVAL 1 HOUR",
+    r"MATCH_RECOGNIZE": "compare neighbouring events with lag() and lead()",
+    r"LATERAL (TABLE|VIEW)|EXPLODE(?= \()": "write FROM events, unnest(tags) AS u(tag)",
+    r"PIVOT": "the columns of a view are fixed: list the values, as in ON state IN ('on', 'off')",
+    r"SELECT TOP(?= \d)": "write ORDER BY … LIMIT 10",
+}
+# For a name that the binder does not know.
+NAME_HABITS = {
+    r"PROCTIME|ROWTIME": "use the table's time column",
+    r"WINDOW_?(START|END)|DATE_BIN": f"{_TUMBLE}, or read from hop(…) or session(…)",
+    r"(LATEST|EARLIEST)_BY_OFFSET": "write arg_max(value, event_time) or arg_min(value, event_time)",
+    r"COLLECT(_LIST|_SET)?": "write list(value ORDER BY …)",
+    r"COUNT_DISTINCT": "write count(DISTINCT value)",
+    r"TO_CHAR|DATE_FORMAT|TIMESTAMPTOSTRING": "write strftime(event_time, '%Y-%m-%d')",
+    r"TIMESTAMPDIFF": "write date_diff('second', earlier, later)",
+    r"NVL": "write coalesce(value, other)",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Habit:
+    """Words of another dialect, where they stand, and what to write instead."""
+
+    words: str
+    location: Location
+    hint: str
+
+
+def match_habit(tokens: Sequence[Token], habits: Mapping[str, str]) -> Habit | None:
+    """Return the habit with which some tokens begin."""
+    words = "".join(f"{token.word} " for token in tokens[:_LONGEST_PATTERN_TOKENS])
+    for pattern, hint in habits.items():
+        if match := re.match(f"({pattern}) ", words):
+            return Habit(match[1].removesuffix(" ("), tokens[0].location, hint)
+    return None
+
+
+def find_habit(tokens: Sequence[Token], habits: Mapping[str, str]) -> Habit | None:
+    """Return the first habit anywhere in some tokens."""
+    return next(filter(None, (match_habit(tokens[start:], habits) for start in range(len(tokens)))), None)
+
+
+def refuse_habit(cursor: Cursor, habits: Mapping[str, str]) -> None:
+    """Raise a `PipelineError` if a habit comes next."""
+    if habit := match_habit([cursor.peek(distance) for distance in range(_LONGEST_PATTERN_TOKENS)], habits):
+        habit.location.refuse(f"{habit.words} is not supported here", habit.hint)

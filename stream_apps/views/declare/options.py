@@ -1,0 +1,127 @@
+"""Reads the options of a table or view: ``WITH (key = 'meter', fields = {'meter': 'device.id'})``."""
+
+import csv
+import difflib
+import re
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from fluvial.stream_apps.views.declare.definitions import Location
+from fluvial.stream_apps.views.declare.grammar import read_text
+from fluvial.stream_apps.views.declare.habits import OPTION_HABITS
+from fluvial.stream_apps.views.declare.tokens import Cursor
+
+_HINT = "write options as WITH (name = 'value', other = 'a, b')"
+
+
+@dataclass(frozen=True, slots=True)
+class Option:
+    """An option. Its value is a text, number, boolean, tuple or dict, and begins at ``location``."""
+
+    name: str
+    value: Any
+    location: Location
+
+    def split_names(self) -> tuple[str, ...]:
+        """Return the names in ``'a, "b c"'`` or ``['a', 'b c']``."""
+        names = self.value
+        if isinstance(names, str):
+            line = " ".join(names.strip().splitlines())
+            names = tuple(name.strip() for name in next(csv.reader([line], skipinitialspace=True)))
+        if not isinstance(names, tuple) or not all(isinstance(name, str) and name for name in names):
+            self.location.refuse(f"{self.name} is {self.value!r}", f"give names, as in {self.name} = 'a, b'")
+        if len({name.lower() for name in names}) < len(names):
+            self.location.refuse(f"{self.name} has a name twice", "remove one")
+        return names
+
+
+def suggest_name(name: str, choices: Iterable[str]) -> str:
+    """Return a hint for a name that is none of the choices."""
+    spellings = {choice.lower(): choice for choice in choices}
+    similar = difflib.get_close_matches(name.lower(), spellings, n=1)
+    return f"did you mean {spellings[similar[0]]}?" if similar else f"use one of {', '.join(spellings.values())}"
+
+
+def find_column(name: str, columns: Sequence[str], location: Location) -> str:
+    """Return a column as it is declared. As in DuckDB, case does not matter, even in quotes."""
+    spellings = {column.lower(): column for column in columns}
+    if name.lower() not in spellings:
+        location.refuse(f"there is no column {name}", suggest_name(name, columns))
+    return spellings[name.lower()]
+
+
+def read_options(cursor: Cursor, allowed: Sequence[str]) -> dict[str, Option]:
+    """Read ``WITH (…)`` if it comes next, and return the options by name."""
+    options: dict[str, Option] = {}
+    if not cursor.accept("WITH"):
+        return options
+    cursor.expect("(", _HINT)
+    while not cursor.accept(")"):
+        location = cursor.peek().location
+        name = _read_name(cursor).lower()
+        if name not in allowed:
+            hints = (hint for pattern, hint in OPTION_HABITS.items() if re.fullmatch(pattern, name))
+            location.refuse(f"unknown option {name}", next(hints, suggest_name(name, allowed)))
+        if name in options:
+            location.refuse(f"option {name} is given twice", "remove one")
+        cursor.expect("=", _HINT)
+        location = cursor.peek().location
+        options[name] = Option(name, _read_value(cursor), location)
+        _read_separator(cursor, ")")
+    return options
+
+
+def _read_name(cursor: Cursor) -> str:
+    if cursor.peek().kind == "string_const":
+        return read_text(cursor.take())
+    parts = [cursor.take_name(_HINT).name]
+    while cursor.accept("."):
+        parts.append(cursor.take_name(_HINT).name)
+    return ".".join(parts)
+
+
+def _read_value(cursor: Cursor) -> Any:
+    if cursor.accept("{") or cursor.accept("MAP {"):
+        return _read_mapping(cursor)
+    if cursor.is_at("[", "("):
+        closing = "]" if cursor.take().text == "[" else ")"
+        items = []
+        while not cursor.accept(closing):
+            items.append(_read_value(cursor))
+            _read_separator(cursor, closing)
+        return tuple(items)
+    if cursor.is_at("TRUE", "FALSE"):
+        return cursor.take().word == "TRUE"
+    if cursor.is_at("NULL"):
+        cursor.refuse_next("a value", "leave it out")
+    if cursor.is_at("-") or cursor.peek().kind == "numeric_const":
+        return _read_number(cursor)
+    return _read_name(cursor)
+
+
+def _read_number(cursor: Cursor) -> float:
+    sign = -1 if cursor.accept("-") else 1
+    token = cursor.take()
+    try:
+        return sign * (int(token.text) if token.text.replace("_", "").isdigit() else float(token.text))
+    except ValueError:
+        token.location.refuse(f"{token.text} is not a number", "write a text in single quotes")
+
+
+def _read_mapping(cursor: Cursor) -> dict[str, Any]:
+    mapping = {}
+    while not cursor.accept("}"):
+        location = cursor.peek().location
+        name = _read_name(cursor)
+        if name in mapping:
+            location.refuse(f"{name} is given twice", "remove one")
+        cursor.expect(":", "write {'name': 'value'}")
+        mapping[name] = _read_value(cursor)
+        _read_separator(cursor, "}")
+    return mapping
+
+
+def _read_separator(cursor: Cursor, closing: str) -> None:
+    if not cursor.is_at(closing) and not cursor.accept(","):
+        cursor.refuse_next(f'"," or "{closing}"', _HINT)

@@ -1,0 +1,86 @@
+"""Reads a text of ``CREATE TABLE`` and ``CREATE MATERIALIZED VIEW`` statements."""
+
+import re
+from dataclasses import replace
+
+from fluvial.stream_apps.views.declare.definitions import Location, SqlTable, View, ViewAlert, check_name
+from fluvial.stream_apps.views.declare.grammar import check_syntax
+from fluvial.stream_apps.views.declare.habits import STATEMENT_HABITS, refuse_habit
+from fluvial.stream_apps.views.declare.options import Option, read_options, suggest_name
+from fluvial.stream_apps.views.declare.tables import read_table
+from fluvial.stream_apps.views.declare.tokens import Cursor, Token
+
+_HINT = "write CREATE TABLE name (…) or CREATE MATERIALIZED VIEW name AS SELECT …"
+_ALERT_OPTIONS = ("severity", "value", "bound")
+_VIEW_OPTIONS = ("key", "alert", *_ALERT_OPTIONS)
+_SEVERITIES = ("info", "warning", "critical")
+
+
+def read_statements(text: str, file: str) -> tuple[list[SqlTable], list[View]]:
+    """Return the tables and views that a text declares. Errors call it ``file``.
+
+    Raises:
+        PipelineError: a statement is invalid, or there is none.
+    """
+    cursor = Cursor(re.sub(r"\r\n?", "\n", text.removeprefix("\ufeff")), Location(file))
+    tables = []
+    views = []
+    while not cursor.is_at_end:
+        if cursor.accept(";"):
+            continue
+        refuse_habit(cursor, STATEMENT_HABITS)
+        cursor.expect("CREATE", _HINT)
+        cursor.accept("OR REPLACE")
+        if cursor.accept("TABLE"):
+            tables.append(read_table(cursor, _read_name(cursor)))
+        elif cursor.accept("MATERIALIZED VIEW"):
+            views.append(_read_view(cursor, _read_name(cursor)))
+        else:
+            cursor.refuse_next("TABLE or MATERIALIZED VIEW", _HINT)
+    if not tables and not views:
+        Location(file).refuse("nothing is declared", _HINT)
+    return tables, views
+
+
+def _read_name(cursor: Cursor) -> Token:
+    cursor.accept("IF NOT EXISTS")
+    token = cursor.take_name(_HINT)
+    check_name(token.name, token.location)
+    if cursor.is_at("."):
+        token.location.refuse("tables and views have no schema", f"write {token.name}_{cursor.peek(1).name}")
+    return token
+
+
+def _read_view(cursor: Cursor, name: Token) -> View:
+    if cursor.is_at("("):
+        cursor.refuse_next('"AS"', "name the columns in the query: SELECT count(*) AS events")
+    options = read_options(cursor, _VIEW_OPTIONS)
+    cursor.expect("AS", f"write CREATE MATERIALIZED VIEW {name.text} AS SELECT …")
+    tokens = cursor.take_until("WITH (", "CREATE TABLE", "CREATE MATERIALIZED", "CREATE OR")
+    if not tokens:
+        cursor.refuse_next("a query", "write a SELECT after AS, and options before it")
+    select = cursor.text_of(tokens)
+    check_syntax(select, tokens[0].location, f"view {name.name}")
+    options = options or read_options(cursor, _VIEW_OPTIONS)
+    cursor.expect(";", "end the statement before this with a semicolon")
+    view = View(name.name, select, location=tokens[0].location, alert=_read_alert(options))
+    if key := options.get("key"):
+        return replace(view, key=key.split_names(), key_location=key.location)
+    return view
+
+
+def _read_alert(options: dict[str, Option]) -> ViewAlert | None:
+    alert = options.get("alert")
+    details = [options[name] for name in _ALERT_OPTIONS if name in options]
+    if alert is not None and not isinstance(alert.value, bool):
+        alert.location.refuse(f"alert is {alert.value!r}", "write alert = true")
+    if alert is None or not alert.value:
+        if details:
+            details[0].location.refuse(f"only an alert has a {details[0].name}", "set alert = true, or remove it")
+        return None
+    for option in details:
+        if option.name == "severity" and option.value not in _SEVERITIES:
+            option.location.refuse(f"severity is {option.value!r}", suggest_name(str(option.value), _SEVERITIES))
+        if not isinstance(option.value, str):
+            option.location.refuse(f"{option.name} is {option.value!r}", "give the name of a column of the view")
+    return ViewAlert(location=alert.location, **{option.name: option.value for option in details})

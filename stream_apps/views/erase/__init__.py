@@ -1,0 +1,1 @@
+"""What `fluvial erase` does to views."""

@@ -1,0 +1,264 @@
+"""The part of an erasure that concerns views.
+
+mark      each partition of their tables gets an `ErasureMark`
+(wait)    workers remove the rows there, and sinks write the consequences
+finish    all but the current rows are erased from result topics and archives; see `view_history`
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+
+from fluvial.alerts.stored import TABLE as ALERTS_TABLE
+from fluvial.archive.reader import Place
+from fluvial.avro.registry import Registry
+from fluvial.cassandra import cassandra_errors, connected
+from fluvial.columnar.records import I64
+from fluvial.correct.erase.archives import has_gap, read_content
+from fluvial.correct.erase.remaining import UNTIL_DELETED, Found, Remaining, remaining_in_topics
+from fluvial.correct.erase.tables import read_alert_states
+from fluvial.correct.erase.topics import RecordMatcher, Subject
+from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.declare.topics import DEAD_LETTER_SUFFIX
+from fluvial.log.sources import TopicSource, log_extent
+from fluvial.plan.graph import Catalog
+from fluvial.query import parse_key
+from fluvial.query.tables import stored_layouts
+from fluvial.settings import Settings
+from fluvial.sinks.scans import lifetime_of, table_lifetimes
+from fluvial.stream_apps.views.erase.columns import id_columns_of_view, list_computed_keys
+from fluvial.stream_apps.views.erase.history import erase_history, open_history
+from fluvial.stream_apps.views.erase.tables import SubjectView
+from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.deployment import read_deployment
+from fluvial.transport.erased import MarkedViews
+from fluvial.transport.groups import GroupProgress
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.publisher import Publisher
+from fluvial.verify.stores.marks import has_marks_table, read_marks
+
+# Kafka never compacts the newest file of a partition, and only a write begins another.
+UNTIL_CHECKPOINTS = "Kafka compacts them, after the first write to their partition that is a day or more from now"
+UNTIL_DECLARED = "it is declared again and this command is repeated, or `fluvial apply --drop-removed`"
+# The first offset and the end of each partition, by topic.
+Bounds = Mapping[str, Mapping[int, tuple[int, int]]]
+
+
+class ViewErasure:
+    """Blocking; methods raise a `FluvialError` if a server does not answer.
+
+    Attributes:
+        awaited: the views that must have published the erasure before `finish`.
+    """
+
+    def __init__(self, settings: Settings, catalog: Catalog, subject: Subject, archives: Sequence[Place]) -> None:
+        self._archives = archives
+        self._settings = settings
+        self._catalog = catalog
+        self._subject = subject
+        self._bounds: Bounds = {}
+        # The views that store the field, each with the topics from which it may have the id.
+        self._marked: dict[PlannedView, list[str]] = defaultdict(list)
+        # The deployed views whose rows may have, or may have had, something of the id.
+        self._affected: list[PlannedView] = []
+        self._unreached: list[Remaining] = []
+        self.awaited: list[PlannedView] = []
+
+    def find(self, bounds: Bounds, topics_with_id: Collection[str]) -> Iterator[Found]:
+        """Yield what views have of the id. ``bounds`` are the records that were searched for it."""
+        field = self._subject.field
+        self._bounds = bounds
+        affected = {view for view in self._catalog.views if view.result_topic in topics_with_id}
+        for view in self._catalog.views:
+            for name, topic in view.table_topics.items():
+                # Views keep the rows of records that Kafka has deleted.
+                has_lost_records = any(first for first, _ in bounds.get(topic, {}).values())
+                if topic not in topics_with_id and not has_lost_records:
+                    continue
+                affected.add(view)
+                if field not in view.fields_of(name):
+                    place = f"view {view.name}, which has rows of {name} without their {field}"
+                    self._unreached.append(
+                        Remaining(place, f"`fluvial apply --rebuild {view.name}`, and a repetition of this command")
+                    )
+                    continue
+                self._marked[view].append(topic)
+                if has_lost_records:
+                    yield Found(f"{name} in the state of {view.name}", "partitions to search", len(bounds[topic]))
+        with self._connect() as session:
+            tables = self._open_tables(session)
+            self._affected = [view for view in self._catalog.views if view in affected and view.name in tables]
+            self._choose_awaited()
+            for name in sorted(tables.keys() - {view.name for view in self._catalog.views}):
+                self._unreached += [
+                    Remaining(f"state and computed values of {name}, which is not declared", UNTIL_DECLARED),
+                    Remaining(
+                        f"topics and archives of {name}",
+                        "the same repetition and the topics' retention, or you delete them",
+                    ),
+                ]
+            for name, table in tables.items():
+                yield Found(name, "rows", len(table.find_rows()))
+                yield Found(name, "series", len(table.find_series()))
+
+    def remaining(self, now_ms: int) -> list[Remaining]:
+        """Return where views may still have the id after `finish`."""
+        kafka = self._settings.kafka
+        # Expressions can put the id into any column, and into the reports of their failures.
+        topics = [topic for view in self._affected for topic in (view.result_topic, view.shuffle_topic)]
+        topics += [topic + DEAD_LETTER_SUFFIX for view in self._affected for topic in view.topics.values()]
+        topics += [kafka.topic(ALERTS_TOPIC) for view in self._affected if view.declared.alert]
+        positions = GroupProgress(kafka).positions(self._settings.worker.group, set(topics)) if topics else []
+        used_topics = sorted({position.topic for position in positions if position.end})
+        return [
+            *remaining_in_topics(kafka, dict.fromkeys(used_topics, now_ms)),
+            *([Remaining("deleted checkpoints of views", UNTIL_CHECKPOINTS)] if self._marked else []),
+            *self._unreached,
+            *(remaining for view in self._affected for remaining in self._list_unsearched(view)),
+        ]
+
+    def _list_unsearched(self, view: PlannedView) -> Iterator[Remaining]:
+        """Yield the places that keep the history of a view, in which a value cannot be traced back to the id."""
+        if view.key and set(view.key).isdisjoint(id_columns_of_view(view, self._subject.field)):
+            until = "you delete them; only keys that come from its records but don't spell the id"
+            if view.declared.alert:
+                yield Remaining(f"former alerts of {view.name}", until)
+            if view.time:
+                yield Remaining(f"former series of {view.name}", until)
+        for place in self._archives:
+            topics = [view.shuffle_topic, *(topic + DEAD_LETTER_SUFFIX for topic in view.topics.values())]
+            # What has replaced a row from before a gap is unknown.
+            if has_gap(place, view.result_topic, log_extent(self._settings.kafka, view.result_topic).bounds):
+                topics.append(view.result_topic)
+            yield from (
+                Remaining(f"{topic} in {place}", UNTIL_DELETED) for topic in topics if read_content(place, topic)
+            )
+
+    def mark(self, matchers: Mapping[str, RecordMatcher]) -> list[tuple[PartitionId, I64]]:
+        """Publish the marks. Return the id's records that have arrived between `find` and them: views remove these too."""
+        if not self._marked:
+            return []
+        mark = ErasureMark.of(self._subject.field, self._subject.ids)
+        topics = sorted({topic for own in self._marked.values() for topic in own})
+        return [part for topic in topics for part in asyncio.run(self._mark_topic(mark, matchers[topic]))]
+
+    def read_generations(self) -> MarkedViews | None:
+        """Return the generations of the deployed views. Those of other worker groups are known from their sinks."""
+        if not self._catalog.views:
+            return None
+        keyspace = self._settings.cassandra.keyspace
+        with self._connect() as session:
+            names = stored_layouts(session, keyspace)
+            marks = {name: read_marks(session, keyspace, name) for name in names if has_marks_table(session, keyspace)}
+        deployment = read_deployment(self._settings)
+        of_sinks = {name: own.generation for name, own in marks.items() if own is not None}
+        return MarkedViews(
+            self._subject.field, {name: max(deployment.generation(name), of_sinks.get(name, 0)) for name in names}
+        )
+
+    def finish(self) -> list[Found]:
+        """Clean histories, the catalogue of series and tables without a view. Return the rows that still have the id."""
+        views = {view.name: view for view in self._catalog.views}
+        left = []
+        with self._connect() as session:
+            for name, table in self._open_tables(session).items():
+                if name in views:
+                    table.delete_series(
+                        table.find_computed_series(list_computed_keys(views[name], self._subject.field))
+                    )
+                else:
+                    table.delete_rows()
+                if rows := table.find_rows():
+                    left.append(Found(name, "rows", len(rows)))
+                else:
+                    table.delete_series(table.find_series())
+        with Registry(self._settings.registry) as registry:
+            for view in self.awaited:
+                with open_history(view.result_topic, view.layout, registry) as history:
+                    erase_history(self._settings.kafka, history, self._archives)
+        return left
+
+    def find_computed_alerts(self) -> frozenset[tuple[str, str]]:
+        """Return the view and key of the alerts that name the id in a computed key column.
+
+        The erasure has resolved all of its own, so a key with an active alert is that of a similar id.
+        """
+        positions = {
+            view.name: [view.key.index(name) for name in list_computed_keys(view, self._subject.field)]
+            for view in self.awaited
+            if view.declared.alert
+        }
+        if not any(positions.values()):
+            return frozenset()
+        lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.pipelines, self._settings.sink))
+        with self._connect() as session:
+            states = read_alert_states(session, lifetime)
+        active = {(rule, key) for rule, key, is_active in states if is_active}
+        return frozenset(
+            (rule, key)
+            for rule, key, _ in states
+            for position, text in enumerate(parse_key(key))
+            if position in positions.get(rule, ()) and (rule, key) not in active and self._subject.is_named_in(text)
+        )
+
+    def _choose_awaited(self) -> None:
+        deployment = read_deployment(self._settings)
+        own = self._catalog.select_views(self._settings.worker.pipelines)
+        for view in self._affected:
+            rebuild = deployment.rebuilds.get(view.name)
+            if view not in own:
+                self._unreached.append(
+                    Remaining(
+                        f"view {view.name}, with its state and archives",
+                        "this command has run with settings that include it",
+                    )
+                )
+            elif rebuild is not None and rebuild.status != "done":
+                self._unreached.append(
+                    Remaining(
+                        f"view {view.name}, with its state and archives",
+                        "`fluvial apply` has finished, and this command is repeated",
+                    )
+                )
+            else:
+                self.awaited.append(view)
+
+    @contextmanager
+    def _connect(self) -> Iterator[Any]:
+        cassandra = self._settings.cassandra
+        with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            yield session
+
+    def _open_tables(self, session: Any) -> dict[str, SubjectView]:
+        field = self._subject.field
+        columns = {view.name: id_columns_of_view(view, field) for view in self._catalog.views}
+        return {
+            name: SubjectView(session, layout, columns.get(name, [field]), self._subject)
+            for name, layout in stored_layouts(session, self._settings.cassandra.keyspace).items()
+        }
+
+    async def _mark_topic(self, mark: ErasureMark, matcher: RecordMatcher) -> list[tuple[PartitionId, I64]]:
+        topic = matcher.topic.name
+        plan = self._catalog.plans()[topic]
+        searched = self._bounds[topic]
+        async with Publisher(self._settings.kafka) as publisher:
+            await (await publisher.publish_records(topic, [mark.as_record(plan, partition) for partition in searched]))
+        arrivals = []
+        async with TopicSource(self._settings.kafka, topic) as source:
+            ends = {partition: end for partition, (_, end) in (await source.extent(0)).bounds.items()}
+            async for batch in source.read(
+                {partition: (end, ends[partition]) for partition, (_, end) in searched.items()}
+            ):
+                records = batch.columns()
+                marks = read_erasure_marks(records, np.flatnonzero(records.value.length < 0))
+                ends[batch.partition] = next(
+                    (at for at, other in marks.items() if other == mark), ends[batch.partition]
+                )
+                is_erased = matcher.in_records(records) & (records.offset < ends[batch.partition])
+                arrivals.append(((topic, batch.partition), records.offset[is_erased]))
+        return arrivals

@@ -1,0 +1,83 @@
+"""The rows of an id in the tables of views.
+
+Workers delete those of declared views, because only they know all rows that are derived from the id. A deletion from outside
+could also hide a row that they consider written. Tables that no view writes any more are cleaned here.
+"""
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from cassandra.concurrent import execute_concurrent_with_args
+
+from fluvial.cassandra.names import protect_name
+from fluvial.correct.erase.tables import CONCURRENCY, DAY_MS
+from fluvial.correct.erase.topics import Subject, arrow_has_id
+from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.query import key_text, parse_key
+from fluvial.query.tables import all_series, catalogues_of
+from fluvial.sinks.series_catalogue import delete_series
+from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
+from fluvial.stream_apps.views.results.layout import ViewLayout
+
+
+class SubjectView:
+    """One table of the session's keyspace, whose ``columns`` can have the id. Blocking; raises the driver's errors."""
+
+    def __init__(self, session: Any, layout: ViewLayout, columns: Sequence[str], subject: Subject) -> None:
+        self._session = session
+        self._layout = layout
+        self._columns = [name for name in columns if name in dict(layout.columns)]
+        self._subject = subject
+        self._ids = subject.ids
+
+    def find_rows(self) -> list[dict[str, Any]]:
+        """Return the primary key and the version of each row with the id."""
+        if not self._columns:
+            return []
+        ids = [text.encode() for text in self._ids]
+        rows = []
+        for cells in scan_versions(self._session, self._session.keyspace, self._layout, self._columns):
+            has_id = np.any([arrow_has_id(cells[name].combine_chunks(), ids) for name in self._columns], axis=0)
+            rows += cells.filter(pa.array(has_id)).to_pylist()
+        return rows
+
+    def delete_rows(self) -> None:
+        """Delete their stored versions. A view that is declared again continues with higher ones."""
+        primary_key = (*self._layout.partition_key, *self._layout.clustering)
+        where = " AND ".join(f"{protect_name(name)} = ?" for name in primary_key)
+        statement = self._session.prepare(
+            f"DELETE FROM {protect_name(self._layout.name)} USING TIMESTAMP ? WHERE {where}"  # noqa: S608 (quoted)
+        )
+        values = [(row[VERSION], *(row[name] for name in primary_key)) for row in self.find_rows()]
+        execute_concurrent_with_args(self._session, statement, values, CONCURRENCY)
+
+    def find_series(self) -> dict[str, int]:
+        """Return the id's entries in the catalogue of series, each with its last hour in epoch ms."""
+        return self._select_series(self._columns, self._ids.__contains__)
+
+    def find_computed_series(self, columns: Sequence[str]) -> dict[str, int]:
+        """Return the entries that name the id in a computed key column. Those that still have rows are of similar ids."""
+        series = self._select_series(columns, self._subject.is_named_in)
+        for cells in scan_versions(self._session, self._session.keyspace, self._layout) if series else ():
+            for key in zip(*(cells[name].to_pylist() for name in self._layout.key), strict=True):
+                series.pop(key_text(key), None)
+        return series
+
+    def _select_series(self, columns: Sequence[str], has_id: Callable[[str], bool]) -> dict[str, int]:
+        keyspace = self._session.keyspace
+        positions = [position for position, name in enumerate(self._layout.key) if name in columns]
+        if not positions or self._layout.time is None or not catalogues_of(self._session, keyspace):
+            return {}
+        return {
+            text: ms_from_datetime(last_seen) if last_seen else 0
+            for text, _, last_seen in all_series(self._session, keyspace, table=self._layout.name)
+            if any(has_id(part) for position, part in enumerate(parse_key(text)) if position in positions)
+        }
+
+    def delete_series(self, series: Mapping[str, int]) -> None:
+        """Delete such entries."""
+        for text, last_ms in series.items():
+            # The catalogue writes first hours with small positive timestamps, which the deletion must cover too.
+            delete_series(self._session, self._session.keyspace, self._layout.name, text, max(last_ms, 365 * DAY_MS))

@@ -1,0 +1,140 @@
+"""Marks: records without a value that tell the views of a partition to do something at their offset."""
+
+import json
+import logging
+import secrets
+from collections.abc import Collection, Sequence
+from dataclasses import asdict, dataclass
+from typing import Any, Self
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
+from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.transport.erased import hash_id
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, header_value
+
+log = logging.getLogger(__name__)
+
+# No event has this record key. A compacted topic rejects records without one.
+MARK_KEY = b"\0fluvial-views"
+ERASURE_HEADER = "fluvial-erase"
+ALERT_HEADER = "fluvial-alerts"
+# Followed by the name of a view. The value is its generation.
+REFRESH_HEADER = "fluvial-refresh."
+# On a refresh mark: the ``worker.view_memory_mb`` that applies to the view from here on.
+MEMORY_HEADER = "fluvial-view-memory"
+_MIN_MEMORY_MB = 256
+_BUCKETS = 256
+
+
+def mark_record(plan: TopicPlan, partition: int, header: str, value: bytes) -> ProducerRecord:
+    """Return a mark. To pipelines, it is a tick for the earliest possible time, which changes no window."""
+    headers = ((TICK_HEADER, b"%d" % EARLIEST_MS), (header, value))
+    if plan.upstream is None:
+        return ProducerRecord(MARK_KEY, None, headers, partition)
+    return ProducerRecord(None, None, (*headers, (UPSTREAM_HEADER, b"0")), partition)
+
+
+def with_memory_limit(mark: ProducerRecord, memory_mb: int) -> ProducerRecord:
+    """Return a refresh mark that also sets the memory limit."""
+    return ProducerRecord(mark.key, None, (*mark.headers, (MEMORY_HEADER, b"%d" % memory_mb)), mark.partition)
+
+
+def read_memory_limit(records: RecordColumns, row: int) -> int | None:
+    """Return the memory limit in MB that a mark sets, if it has a valid one."""
+    value = header_value(records, row, MEMORY_HEADER) or b""
+    return max(int(value), _MIN_MEMORY_MB) if value.isdigit() and len(value) < 10 else None
+
+
+@dataclass(frozen=True, slots=True)
+class AlertMark:
+    """Refreshes a view in a partition of its own topic, and then updates its alerts.
+
+    Attributes:
+        through: the changes in `ViewAlerts.pending` up to this offset fire or resolve. None: no changes do.
+        inherited: the active alerts of earlier generations, each as the fields of an `Alert`.
+    """
+
+    through: int | None = None
+    inherited: Sequence[Sequence[Any]] = ()
+
+    @classmethod
+    def read(cls, records: RecordColumns, row: int) -> Self | None:
+        """Return the mark in a record, if it is one."""
+        value = header_value(records, row, ALERT_HEADER)
+        return None if value is None else cls(**json.loads(value))
+
+    def as_record(self, plan: TopicPlan, partition: int, view: str, generation: int) -> ProducerRecord:
+        """Return the record for one partition."""
+        refresh = mark_record(plan, partition, REFRESH_HEADER + view, b"%d" % generation)
+        header = (ALERT_HEADER, json.dumps(asdict(self), ensure_ascii=False).encode())
+        return ProducerRecord(refresh.key, None, (*refresh.headers, header), partition)
+
+
+@dataclass(frozen=True, slots=True)
+class ErasureMark:
+    """Removes the stored rows in which a column has one of some ids. The mark does not contain these.
+
+    Attributes:
+        hashes: salted cryptographic hashes of their texts.
+        buckets: eight bits of a fast hash of each, so that few values need the slow one.
+    """
+
+    column: str
+    salt: str
+    hashes: tuple[str, ...]
+    buckets: tuple[int, ...]
+
+    @classmethod
+    def of(cls, column: str, ids: Collection[str]) -> Self:
+        """Return a mark with a new salt."""
+        salt = secrets.token_hex(16)
+        hashes = sorted(hash_id(salt, text.encode()) for text in ids)
+        return cls(column, salt, tuple(hashes), tuple(_choose_buckets(pa.array(ids, pa.large_binary())).tolist()))
+
+    def as_record(self, plan: TopicPlan, partition: int) -> ProducerRecord:
+        """Return the record for one partition."""
+        return mark_record(plan, partition, ERASURE_HEADER, json.dumps(asdict(self)).encode())
+
+    def matches(self, values: pa.Array) -> Mask:
+        """Return which values are erased ids, or lists that have one."""
+        is_erased = np.zeros(len(values), np.bool_)
+        if pa.types.is_list(values.type) or pa.types.is_large_list(values.type):
+            is_erased[pc.list_parent_indices(values).to_numpy()[self.matches(values.flatten())]] = True
+            return is_erased
+        if pa.types.is_integer(values.type):
+            values = values.cast(pa.large_string())
+        if values.type not in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()):
+            return is_erased
+        texts = values.cast(pa.large_binary())
+        candidates = texts.filter(np.isin(_choose_buckets(texts), self.buckets)).drop_null().unique().to_pylist()
+        ids = [text for text in candidates if hash_id(self.salt, text) in self.hashes]
+        return np.asarray(pc.is_in(texts, pa.array(ids, texts.type)))
+
+
+def read_erasure_marks(records: RecordColumns, rows: I64) -> dict[int, ErasureMark]:
+    """Return the erasure marks among some records, by their offsets."""
+    marks = {}
+    for row in rows.tolist():
+        if (value := header_value(records, row, ERASURE_HEADER)) is None:
+            continue
+        offset = int(records.offset[row])
+        try:
+            fields = json.loads(value)
+            hash_id(fields["salt"], b"")  # fails for an invalid salt
+            buckets = tuple(int(bucket) % _BUCKETS for bucket in fields["buckets"])
+            marks[offset] = ErasureMark(str(fields["column"]), fields["salt"], tuple(fields["hashes"]), buckets)
+        except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
+            log.warning(
+                "ignoring %s[%d]@%d: its header %s is invalid", records.topic, records.partition, offset, ERASURE_HEADER
+            )
+    return marks
+
+
+def _choose_buckets(texts: pa.Array) -> I64:
+    return hash_rows(pa.table({"text": texts}), ["text"]) % _BUCKETS

@@ -1,0 +1,43 @@
+"""Runs an `Accumulate`: adds changes to the stored partial results of their groups, without DuckDB."""
+
+from collections.abc import Mapping
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.stream_apps.views.nodes.partials import fold_partial
+from fluvial.stream_apps.views.nodes.summaries import Summary
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Accumulate
+from fluvial.stream_apps.views.storage.changes import ADDED, numbers_of, take_rows, with_columns, with_sign
+from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.stream_apps.views.storage.pairs import PairIndex
+from fluvial.stream_apps.views.storage.store import FREQUENT_LOOKUPS, KEY_COLUMNS, Store
+from fluvial.stream_apps.views.workspace import Workspace
+
+
+class Accumulator(Summary):
+    """Groups are told apart by two hashes of their key: the scope and the id."""
+
+    def __init__(self, node: Accumulate, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        schema = workspace.schema_of([*KEY_COLUMNS, *node.groups, *node.partials], types)
+        output = Store(workspace, schema, is_by_time=node.accesses[0].position is not None, policy=FREQUENT_LOOKUPS)
+        super().__init__(node, output, list(node.partials))
+        self._node = node
+        self._partition = partition
+
+    def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
+        node = self._node
+        changes = with_columns(changes, {ID: hash_rows(changes, node.groups, seed=1 + self._partition)})
+        keys = pa.concat_tables([rows.select([SCOPE, POSITION, ID, *node.groups]) for rows in (previous, changes)])
+        # The previous rows come first, so their groups keep their numbers.
+        index = PairIndex(numbers_of(keys, SCOPE), numbers_of(keys, ID))
+        groups = take_rows(keys, index.first_rows)
+        group_of_change = index.numbers[len(previous) :]
+        signs = numbers_of(changes, SIGN).astype(np.int64)
+        columns = {}
+        for column, partial in node.partials.items():
+            of_new_groups = pa.nulls(len(groups) - len(previous), previous[column].type)
+            results = pa.concat_arrays([*previous[column].chunks, of_new_groups])
+            columns[column] = fold_partial(partial, results, changes, group_of_change, signs)
+        new = with_sign(with_columns(groups, columns), ADDED).select(previous.schema.names)
+        return take_rows(new, numbers_of(new, next(iter(node.partials))) > 0)

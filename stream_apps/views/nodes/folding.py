@@ -1,0 +1,80 @@
+"""Runs a `Fold`: adds the events of new packs to the stored partial results of their groups, without DuckDB."""
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.views.nodes.mapping import Mapper
+from fluvial.stream_apps.views.nodes.partials import fold_partial
+from fluvial.stream_apps.views.nodes.recomputing import Recomputer
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Fold
+from fluvial.stream_apps.views.storage.changes import ADDED, Failure, numbers_of, starts_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.hashing import as_array, hash_rows, positions_of
+from fluvial.stream_apps.views.storage.pairs import ABSENT, PairIndex
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.tables.packing import EVENT_IDS, floor_times, unpack_events
+from fluvial.stream_apps.views.workspace import Workspace
+
+# The number of an event's group among those of one refresh.
+_GROUP = "__group"
+
+
+class Folder(Recomputer):
+    """Stores only its output. If a pack is removed, its group starts anew: the same changes add all that remains of it."""
+
+    def __init__(self, node: Fold, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        super().__init__(node, types, workspace, partition)
+        self._fold = node
+        self._mapper = None
+        if node.mapping is not None:
+            mapping = replace(node.mapping, columns=(_GROUP, *node.arguments))
+            self._mapper = Mapper(mapping, {**types, _GROUP: "BIGINT"}, workspace)
+
+    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        """Apply the consolidated changes of a `PackedTable`, and return those of the output."""
+        del is_backlog  # no work is worth postponing
+        [packs] = inputs
+        changes = self._output.empty if packs is None else self._fold_packs(packs, failures)
+        return changes.select([ID, SIGN, *self._fold.columns])
+
+    def _fold_packs(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
+        groups, group_of_pack = self._find_groups(packs)
+        scopes = numbers_of(groups, SCOPE)
+        positions = numbers_of(groups, POSITION)
+        old = self._output.read(Regions(scopes, positions, positions).merged())
+        is_added = numbers_of(packs, SIGN) == ADDED
+        old_rows = PairIndex(numbers_of(old, SCOPE), numbers_of(old, POSITION)).find(scopes, positions)
+        old_rows[group_of_pack[~is_added]] = ABSENT
+        previous = old.select(list(self._fold.partials)).take(pa.array(old_rows, mask=old_rows == ABSENT))
+        events = self._read_events(take_rows(with_columns(packs, {_GROUP: group_of_pack}), is_added), failures)
+        partials = {
+            column: fold_partial(partial, as_array(previous[column]), events, numbers_of(events, _GROUP))
+            for column, partial in self._fold.partials.items()
+        }
+        new = with_columns(groups, partials)
+        return self._replace(old, [take_rows(new, numbers_of(new, next(iter(partials))) > 0)])
+
+    def _find_groups(self, packs: pa.Table) -> tuple[pa.Table, I64]:
+        """Return the groups of sorted packs with their scopes and positions, and the number of each pack's group."""
+        fold = self._fold
+        buckets = floor_times(numbers_of(packs, POSITION), fold.width_us)
+        is_first = starts_of(numbers_of(packs, SCOPE), buckets)
+        columns = {column: packs[fold.fields[column]] for column in fold.groups if column != fold.bucket}
+        columns[fold.bucket] = pa.array(buckets, self._output.schema.field(fold.bucket).type)
+        groups = take_rows(pa.table(columns), is_first)
+        [access] = fold.accesses
+        groups = with_columns(groups, {SCOPE: hash_rows(groups, access.scope), POSITION: positions_of(groups, access)})
+        return groups, np.cumsum(is_first) - 1
+
+    def _read_events(self, packs: pa.Table, failures: list[Failure]) -> pa.Table:
+        """Return the group and the arguments of each event that passes the filter."""
+        fields = self._fold.fields
+        if self._mapper is None:
+            sources = {_GROUP: _GROUP, **{column: fields[column] for column in self._fold.arguments}}
+        else:
+            sources = {_GROUP: _GROUP, ID: EVENT_IDS, SIGN: SIGN, **fields}
+        events = unpack_events(packs, list(sources.values())).rename_columns(list(sources))
+        return events if self._mapper is None else self._mapper.apply_in_parts(events, failures)

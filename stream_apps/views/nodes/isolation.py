@@ -1,0 +1,149 @@
+"""Keeps a value that makes the statement of a `Recompute` fail from stopping other rows.
+
+Most expressions are computed row by row beforehand, and never get here. Of the others:
+
+    a join                  the pairs of rows for which the condition fails count as no match
+    an undivided query      is run without the input rows that make it fail
+    any other node          its regions are halved, until one group or position remains to be left out
+"""
+
+from bisect import bisect_left
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
+from fluvial.stream_apps.views.plan.nodes import IDENTITY, POSITION, Join, Recompute
+from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.workspace import ExpressionError, Workspace, format_rows, select_list
+
+# One bad row can fail with any number of partners.
+MOST_REPORTED_PAIRS = 50
+# Each costs a binary search with the whole query. With more, the node has no rows.
+MOST_OMITTED_ROWS = 32
+
+
+class FailureIsolator:
+    """Handles the failures of one node. Its choices follow from the input rows alone."""
+
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace) -> None:
+        self._node = node
+        self._types = types
+        self._workspace = workspace
+        self._select = f"SELECT {select_list(node.select, types)}"
+
+    def run(self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits) -> pa.Table:
+        """Return the result of the node's statement, and add what is left out to ``failures``.
+
+        Raises:
+            ExpressionError: it fails, and the regions must be halved.
+            LimitExceededError: it exceeds the limits, and the regions must be halved.
+        """
+        try:
+            return self._run(inputs, limits)
+        except (ExpressionError, LimitExceededError) as error:
+            with suppress(ExpressionError):  # the first error is the one that users can understand
+                if isinstance(self._node, Join) and isinstance(error, ExpressionError):
+                    return self._join_valid_pairs(self._node, inputs, str(error), failures, limits)
+                if self._node.kind.startswith("whole"):
+                    return self._run_on_valid_rows(inputs, failures, limits)
+            raise
+
+    def halve(self, regions: Regions, inputs: Sequence[pa.Table]) -> list[Regions]:
+        """Return two parts of some regions, or none if these have only one position with rows."""
+        if len(regions) > 1:
+            return [regions[: len(regions) // 2], regions[len(regions) // 2 :]]
+        if not inputs:
+            return []
+        positions = np.unique(np.concatenate([numbers_of(_rows_inside(regions, rows), POSITION) for rows in inputs]))
+        if len(positions) < 2 or any(access.head for access in self._node.accesses):
+            return []
+        middle = positions[[len(positions) // 2]]
+        return [Regions(regions.scopes, regions.firsts, middle - 1), Regions(regions.scopes, middle, regions.lasts)]
+
+    def describe(self, region: Regions, inputs: Sequence[pa.Table], error: Exception) -> Failure:
+        """Return the report for a region that cannot be halved: with the values of its row, or the key of its group."""
+        is_row = any(column.startswith(IDENTITY) for column in self._node.select)
+        for rows, source, access in zip(inputs, self._node.inputs, self._node.accesses, strict=True):
+            if len(own := _rows_inside(region, rows)):
+                return self._report(own[:1], source.columns if is_row else access.scope, _explain(error))[0]
+        return _explain(error)
+
+    def _run(self, inputs: Sequence[pa.Table], limits: Limits, clauses: str = "") -> pa.Table:
+        return self._workspace.run(f"{self._select} {clauses or self._node.clauses}", inputs, self._types, limits)
+
+    def _report(self, rows: pa.Table, columns: Sequence[str], cause: Failure) -> list[Failure]:
+        texts = format_rows(self._workspace, rows, list(dict.fromkeys(columns)), self._types)
+        return [replace(cause, values=values) for values in texts]
+
+    def _join_valid_pairs(
+        self, join: Join, inputs: Sequence[pa.Table], message: str, failures: list[Failure], limits: Limits
+    ) -> pa.Table:
+        safe = f"JOIN __input1 ON {join.safe_condition}"
+        rows = self._run(inputs, limits, f"FROM __input0 {join.join_type} {safe} AND try({join.fallible_condition})")
+        columns = {column: column for source in join.inputs for column in source.columns}
+        query = (
+            f"SELECT {select_list(columns, self._types)} FROM __input0 {safe} "
+            f"WHERE try(hash({join.fallible_condition})) IS NULL LIMIT {MOST_REPORTED_PAIRS}"
+        )
+        pairs = self._workspace.run(query, inputs, self._types, limits)
+        cause = Failure(message if len(pairs) == 1 else f"an error such as {message}", {})
+        failures += self._report(pairs, list(columns), cause)
+        return rows
+
+    def _run_on_valid_rows(self, inputs: Sequence[pa.Table], failures: list[Failure], limits: Limits) -> pa.Table:
+        # The rows of all inputs are numbered through. If a pair fails, the later row is blamed, so each input is last once.
+        starts = np.cumsum([0, *map(len, inputs)])
+        choices = []
+        for start in starts[:-1]:
+            with suppress(ExpressionError):
+                choices.append(self._find_invalid_rows(inputs, np.roll(np.arange(starts[-1]), -start), limits))
+        errors = min(choices, key=len, default={})
+        rows = self._run(_take_numbered(inputs, np.setdiff1d(np.arange(starts[-1]), list(errors))), limits)
+        for number, cause in errors.items():
+            side = int(starts.searchsorted(number, "right")) - 1
+            failures += self._report(
+                inputs[side].slice(number - starts[side], 1), self._node.inputs[side].columns, cause
+            )
+        return rows
+
+    def _find_invalid_rows(self, inputs: Sequence[pa.Table], order: I64, limits: Limits) -> dict[int, Failure]:
+        """Return the error of each row with which the statement begins to fail, when rows are added in some order."""
+
+        def find_error(count: int) -> Failure | None:
+            try:
+                self._run(_take_numbered(inputs, order[:count]), limits)
+            except (ExpressionError, LimitExceededError) as error:
+                return _explain(error)
+            return None
+
+        errors: dict[int, Failure] = {}
+        count = 0
+        while cause := find_error(len(order)):
+            count = bisect_left(range(len(order)), True, count, key=lambda count: bool(find_error(count)))
+            if count == 0 or len(errors) == MOST_OMITTED_ROWS:
+                raise ExpressionError(cause.message)
+            errors[int(order[count - 1])] = find_error(count) or cause
+            order = np.delete(order, count - 1)
+        return errors
+
+
+def _explain(error: Exception) -> Failure:
+    if isinstance(error, LimitExceededError):
+        return Failure(f"a row or group is too large: {error}", {}, is_oversized=True)
+    return Failure(str(error), {})
+
+
+def _rows_inside(region: Regions, rows: pa.Table) -> pa.Table:
+    positions = numbers_of(rows, POSITION)
+    return take_rows(rows, (positions >= region.firsts[0]) & (positions <= region.lasts[0]))
+
+
+def _take_numbered(inputs: Sequence[pa.Table], numbers: I64) -> list[pa.Table]:
+    ends = np.cumsum([len(rows) for rows in inputs])
+    return list(map(take_rows, inputs, np.split(np.isin(np.arange(ends[-1]), numbers), ends[:-1])))

@@ -1,0 +1,232 @@
+"""Runs a `DeltaJoin`: joins each batch of changes with the stored rows of the other side.
+
+A pair is added with the later of its rows, and removed with the first that is removed, so the output need not be stored. That
+requires one batch at a time: the other side must not change until all matches are passed on, which can take several refreshes.
+DuckDB only finds the numbers of matching rows, and their values pass it by.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
+from fluvial.stream_apps.views.nodes.portions import count_portion_rows
+from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
+from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
+from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, SIGN, DeltaJoin, columns_in
+from fluvial.stream_apps.views.storage.changes import (
+    Failure,
+    chain_changes,
+    drop_unchanged,
+    has_removals,
+    keys_of,
+    measure_each_row,
+    measure_rows,
+    numbers_of,
+    starts_of,
+    take_rows,
+    with_columns,
+)
+from fluvial.stream_apps.views.storage.hashing import hash_rows, mix, positions_of
+from fluvial.stream_apps.views.storage.queues import ChangeQueue
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.runs import Key
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Store
+from fluvial.stream_apps.views.workspace import ExpressionError, Workspace
+
+# Each step reads up to a portion, even if few of these rows match.
+STEPS_PER_REFRESH = 8
+# In a backlog, updates wait for so many batches: a row that changes in each of them then revisits its matches only once.
+COALESCED_BATCHES = 32
+# Portions follow from the mean size of rows. This bounds the copies of one that is far larger.
+MAX_JOINED_BYTES = 64 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class _Progress:
+    """The first change of a batch with matches left, and the key of its next partner if it has more than a portion."""
+
+    row: int = 0
+    partner: Key = ()
+
+
+class Joiner(StatefulNode):
+    """Has a store for each side. The batch that is being joined is already in its store."""
+
+    def __init__(self, node: DeltaJoin, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        self._node = node
+        self._partition = partition
+        numbers = {f"{IDENTITY}{side}": f"__input{side}.{ID}" for side in (0, 1)}
+        compared = columns_in(node.clauses)
+        inputs = [replace(one, columns=tuple(name for name in one.columns if name in compared)) for one in node.inputs]
+        self._isolator = FailureIsolator(replace(node, inputs=tuple(inputs), select=numbers), types, workspace)
+        self._compared = [[*KEY_COLUMNS, *one.columns] for one in inputs]
+        self._empty = workspace.schema_of([ID, SIGN, *node.columns], types).empty_table()
+        is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
+        schemas = [workspace.schema_of([*KEY_COLUMNS, *one.columns], types) for one in node.inputs]
+        self.stores = [Store(workspace, schema, is_by_time=is_by_time, policy=WIDE_ROWS) for schema in schemas]
+        self._waiting = [ChangeQueue(workspace, [ID, SIGN, *one.columns]) for one in node.inputs]
+        self._started = [ChangeQueue(workspace, schema.names) for schema in schemas]
+        self.queues = [*self._waiting, *self._started]
+        self._side = 0
+        self._progress = _Progress()
+
+    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        for queue, changes in zip(self._waiting, inputs, strict=True):
+            queue.append(changes)
+        outputs: list[pa.Table] = []
+        while len(outputs) < STEPS_PER_REFRESH and 2 * sum(map(len, outputs)) <= self._portion_rows:
+            if 2 * sum(map(measure_rows, outputs)) > MAX_JOINED_BYTES:
+                break
+            if self._started[self._side]:
+                outputs.append(self._continue_batch(failures))
+                continue
+            # The sides take turns.
+            sides = [side for side in (1 - self._side, self._side) if self._is_due(side, is_backlog=is_backlog)]
+            if not sides:
+                break
+            self._start_batch(sides[0])
+        for queue in self.queues:
+            queue.spill()
+        return drop_unchanged(chain_changes([self._empty, *outputs]))
+
+    def is_behind(self) -> bool:
+        return any(self._started) or any(self._is_due(side, is_backlog=True) for side in (0, 1))
+
+    def read_output(self) -> Iterator[pa.Table]:
+        """Yield all rows of the output, in an order that follows from these alone. It must not be dirty."""
+        for rows in self.stores[0].scan():
+            progress = _Progress()
+            while progress.row < len(rows):
+                joined, progress = self._join_portion(0, rows, progress, [])
+                yield joined
+
+    @property
+    def _portion_rows(self) -> int:
+        return count_portion_rows(sum(store.row_bytes for store in self.stores))
+
+    def _is_due(self, side: int, *, is_backlog: bool) -> bool:
+        queue = self._waiting[side]
+        return bool(queue) and not (is_backlog and len(queue) < COALESCED_BATCHES and has_removals(queue.peek()))
+
+    def _start_batch(self, side: int) -> None:
+        access = self._node.accesses[side]
+        changes = self._waiting[side].take()
+        for column in access.scope:
+            if changes[column].null_count:  # null equals nothing
+                changes = changes.filter(changes[column].is_valid())
+        keys = {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
+        self._started[side].append(drop_unchanged(self.stores[side].write(with_columns(changes, keys))))
+        self._side = side
+
+    def _continue_batch(self, failures: list[Failure]) -> pa.Table:
+        batch = self._started[self._side].peek()
+        joined, self._progress = self._join_portion(self._side, batch, self._progress, failures)
+        if self._progress.row == len(batch):
+            self._started[self._side].take()
+            self._progress = _Progress()
+        return joined
+
+    def _join_portion(
+        self, side: int, batch: pa.Table, progress: _Progress, failures: list[Failure]
+    ) -> tuple[pa.Table, _Progress]:
+        """Return the next matches of sorted changes, and where to continue."""
+        most_rows = self._portion_rows
+        other = self.stores[1 - side]
+        changes = batch[progress.row :]
+        # The two changes of an update stay together, so that its rows are replaced and not deleted in between.
+        ends = 1 + np.flatnonzero(np.roll(starts_of(*keys_of(changes)), -1))
+        regions, region_of_change = self._find_partners(side, changes)
+        candidates = other.count(regions)[region_of_change]
+        page_rows = min(most_rows, 1 + MAX_JOINED_BYTES // measure_rows(changes[: ends[0]]))
+        if progress.partner or candidates[0] > page_rows:
+            partners, next_partner = other.read_page(regions[:1], progress.partner, page_rows)
+            joined = self._join(side, changes[: ends[0]], partners, failures)
+            return joined, _Progress(progress.row + (0 if next_partner else int(ends[0])), next_partner)
+        costs = np.cumsum(candidates)
+        if self._node.fallible_condition != "true" and costs[-1] > most_rows:
+            # Further conditions may leave few of the candidates, so expect one match for each change.
+            rows_read = np.cumsum(other.count(regions.without_overlaps()))[region_of_change]
+            costs = np.maximum(rows_read, np.cumsum(candidates > 0))
+        count = max(int(costs[ends - 1].searchsorted(most_rows, "right")), 1)
+        while True:
+            end = int(ends[count - 1])
+            partners = other.read(regions[: region_of_change[end - 1] + 1].merged())
+            try:
+                joined = self._join(side, changes[:end], partners, failures, most_rows if count > 1 else None)
+            except LimitExceededError:
+                count //= 2
+            else:
+                return joined, _Progress(progress.row + end)
+
+    def _find_partners(self, side: int, changes: pa.Table) -> tuple[Regions, I64]:
+        """Return the distinct regions of the other side in which sorted changes can match, and the number of each one's."""
+        accesses = self._node.accesses
+        scopes, positions, _ = keys_of(changes)
+        affected = find_affected(self.stores[side], accesses[side], Regions(scopes, positions, positions))
+        regions = find_needed(self.stores[1 - side], accesses[1 - side], affected)
+        is_first = starts_of(regions.scopes, regions.firsts, regions.lasts)
+        return regions[is_first], np.cumsum(is_first) - 1
+
+    def _join(
+        self, side: int, changes: pa.Table, partners: pa.Table, failures: list[Failure], most_rows: int | None = None
+    ) -> pa.Table:
+        if not len(partners):
+            return self._empty
+        inputs = [partners, changes] if side else [changes, partners]
+        numbered = [
+            with_columns(rows.select(names), {ID: np.arange(len(rows))})
+            for rows, names in zip(inputs, self._compared, strict=True)
+        ]
+        pair_failures: list[Failure] = []
+        pairs = self._find_pairs(numbered, pair_failures, most_rows)
+        if most_rows is not None:
+            sizes = (measure_each_row(rows)[numbers].sum() for rows, numbers in zip(inputs, pairs, strict=True))
+            Limits(result_bytes=MAX_JOINED_BYTES).check_result_bytes(sum(sizes))
+        failures += pair_failures
+        # In the order of the changes, which has a removal before the addition that replaces it.
+        codes = np.sort(pairs[side] << 32 | pairs[1 - side])
+        pairs[side] = codes >> 32
+        pairs[1 - side] = codes & 0xFFFFFFFF
+        # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
+        ids = np.full(len(codes), self._partition, np.int64)
+        columns = {SIGN: numbers_of(changes, SIGN)[pairs[side]]}
+        for rows, numbers in zip(inputs, pairs, strict=True):
+            ids = mix(ids, hash_rows(rows, (SCOPE, POSITION, ID))[numbers])
+            names = [name for name in rows.schema.names if name in self._node.columns]
+            columns |= zip(names, take_rows(rows.select(names), numbers).columns, strict=True)
+        return pa.table({ID: ids, **columns}).select(self._empty.schema.names)
+
+    def _find_pairs(self, inputs: Sequence[pa.Table], failures: list[Failure], most_rows: int | None) -> I64:
+        """Return the ids of matching rows as int64[2, pairs]. A failure costs only its own pair, whatever the batch is."""
+        left, right = inputs
+        try:
+            pairs = self._isolator.run(inputs, failures, Limits(result_rows=most_rows))
+        except (ExpressionError, LimitExceededError) as error:  # TRY does not cover everything
+            if isinstance(error, LimitExceededError) and most_rows is not None:
+                raise  # the caller continues with fewer changes
+            if len(left) == len(right) == 1:
+                failures.append(self._isolator.describe(Regions.of_sorted(keys_of(left)), inputs, error))
+                return np.zeros((2, 0), np.int64)
+        else:
+            return np.stack([numbers_of(pairs, name) for name in pairs.schema.names])
+        if len(left) > len(right):
+            halves = [(left[: len(left) // 2], right), (left[len(left) // 2 :], right)]
+        else:
+            halves = [(left, right[: len(right) // 2]), (left, right[len(right) // 2 :])]
+        return np.hstack([self._find_pairs(half, failures, most_rows) for half in halves])
+
+    def state(self) -> State:
+        progress = np.array([self._side, self._progress.row, *self._progress.partner], np.int64)
+        return super().state() | {"progress": progress}
+
+    def restore(self, arrays: Arrays) -> None:
+        super().restore(arrays)
+        self._side, row, *partner = arrays["progress"].tolist()
+        self._progress = _Progress(row, tuple(partner))

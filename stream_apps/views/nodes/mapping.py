@@ -1,0 +1,155 @@
+"""Runs a `Map`: DuckDB filters the changes and computes new columns, and the other columns pass it by."""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Map, Node, Scan, columns_in
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    Failure,
+    measure_each_row,
+    measure_rows,
+    number_repetitions,
+    numbers_of,
+    split_rows,
+    take_rows,
+    with_columns,
+)
+from fluvial.stream_apps.views.storage.hashing import hash_rows, mix
+from fluvial.stream_apps.views.tables.stored import offset_of_event
+from fluvial.stream_apps.views.workspace import ExpressionError, Workspace, format_rows, select_list
+
+# An error message of its own costs a statement. Further rows that fail in one refresh share the first message.
+MOST_EXPLAINED_ROWS = 50
+
+
+class Mapper:
+    """Has no state: the removal of a row yields the removal of what its addition has yielded."""
+
+    def __init__(self, node: Map, types: Mapping[str, str], workspace: Workspace) -> None:
+        self._node = node
+        self._types = types
+        self._workspace = workspace
+        self._renamed = {column: text for column, text in node.computed.items() if text in node.inputs[0].columns}
+        self._computed = {column: text for column, text in node.computed.items() if column not in self._renamed}
+        mentioned = columns_in(node.where, node.source, *self._computed.values())
+        self._reads = [column for column in node.inputs[0].columns if column in mentioned]
+        where = node.where or "true"
+        self._query = f"SELECT {select_list({ID: ID, **self._computed}, types)} FROM {node.source} WHERE {where}"
+        outcome = f"CASE WHEN {where} THEN hash({', '.join([ID, *self._computed.values()])}) ELSE 0 END"
+        self._failing_query = f"SELECT {ID} FROM {node.source} WHERE try({outcome}) IS NULL"
+        self._empty = workspace.schema_of([ID, *self._computed], types).empty_table()
+
+    def apply(self, changes: pa.Table, failures: list[Failure], limits: Limits) -> pa.Table:
+        """Return the changes of the output. Rows for which an expression fails are left out, and added to ``failures``.
+
+        Raises:
+            LimitExceededError: the changes together exceed the limits.
+        """
+        node = self._node
+        changes = with_columns(changes, {column: changes[source] for column, source in self._renamed.items()})
+        if self._computed or node.where:
+            # In the statement, the id is the number of the change.
+            numbered = with_columns(changes.select(self._reads), {ID: np.arange(len(changes))})
+            errors: dict[int, str] = {}
+            computed = self._compute(numbered, errors, limits)
+            output = self._attach(changes, computed, limits)
+            failures += self._describe_failures(changes, errors)
+            changes = output
+        return changes.select([ID, SIGN, *node.columns])
+
+    def apply_in_parts(self, changes: pa.Table, failures: list[Failure]) -> pa.Table:
+        """Like `apply`, but divide the changes as needed, and leave out each row that exceeds a limit alone."""
+        try:
+            return self.apply(changes, failures, DEFAULT_LIMITS)
+        except LimitExceededError as error:
+            reason = str(error)
+        if len(changes) > 1:
+            return pa.concat_tables([self.apply_in_parts(part, failures) for part in split_rows(changes)])
+        failures += self.describe_oversized(changes, reason)
+        return self.apply(changes[:0], failures, DEFAULT_LIMITS)
+
+    def describe_oversized(self, row: pa.Table, reason: str) -> list[Failure]:
+        """Return the report of a single change that exceeds a limit; none for a removal."""
+        row_id = int(numbers_of(row, ID)[0]) if _find_scan(self._node.inputs[0]) else None
+        failures = self._describe_failures(row, {0: f"a row is too large: {reason}"})
+        return [replace(failure, table_row_id=row_id, is_oversized=True) for failure in failures]
+
+    def _attach(self, changes: pa.Table, computed: pa.Table, limits: Limits) -> pa.Table:
+        numbers = numbers_of(computed, ID)
+        if (numbers[1:] < numbers[:-1]).any():
+            computed = take_rows(computed, np.argsort(numbers, kind="stable"))
+            numbers = numbers_of(computed, ID)
+        columns = {column: computed[column] for column in self._computed}
+        changes = changes.select([ID, SIGN, *(column for column in self._node.columns if column not in columns)])
+        copied_bytes = measure_each_row(changes)[numbers].sum() if self._node.multiplies else 0
+        limits.check_result_bytes(measure_rows(computed) + copied_bytes)
+        if self._node.multiplies or len(computed) < len(changes):
+            changes = take_rows(changes, numbers)
+        if self._node.multiplies:
+            columns[ID] = mix(numbers_of(changes, ID), number_repetitions(numbers, hash_rows(computed, self._computed)))
+        return with_columns(changes, columns)
+
+    def _compute(self, rows: pa.Table, errors: dict[int, str], limits: Limits) -> pa.Table:
+        try:
+            return self._workspace.run(self._query, [rows], self._types, limits) if len(rows) else self._empty
+        except ExpressionError as error:
+            message = str(error)
+        numbers = numbers_of(rows, ID)
+        if len(rows) == 1:
+            errors[int(numbers[0])] = message
+            return self._empty
+        is_failing = np.isin(numbers, self._find_failing(rows, limits))
+        failing = np.flatnonzero(is_failing)
+        parts = [rows[: len(rows) // 2], rows[len(rows) // 2 :]]
+        if len(failing):
+            errors |= dict.fromkeys(
+                numbers[failing[MOST_EXPLAINED_ROWS:]].tolist(), f"an error like that of another row: {message}"
+            )
+            parts = [
+                take_rows(rows, ~is_failing),
+                *(rows.slice(row, 1) for row in failing[:MOST_EXPLAINED_ROWS].tolist()),
+            ]
+        results = []
+        result_bytes = 0
+        for part in parts:
+            results.append(self._compute(part, errors, limits))
+            result_bytes += measure_rows(results[-1])
+            limits.check_result_bytes(result_bytes)
+        return pa.concat_tables(results)
+
+    def _find_failing(self, rows: pa.Table, limits: Limits) -> I64:
+        try:
+            return numbers_of(self._workspace.run(self._failing_query, [rows], self._types, limits), ID)
+        except ExpressionError:  # TRY does not cover everything, such as unnest
+            return np.zeros(0, np.int64)
+
+    def _describe_failures(self, changes: pa.Table, errors: Mapping[int, str]) -> list[Failure]:
+        if not errors:
+            return []
+        numbers = np.array(sorted(errors))
+        numbers = numbers[numbers_of(changes, SIGN)[numbers] == ADDED]
+        rows = take_rows(changes, numbers)
+        values = format_rows(self._workspace, rows, self._node.inputs[0].columns, self._types)
+        offsets = (
+            offset_of_event(numbers_of(rows, ID)).tolist() if _has_events(self._node.inputs[0]) else [None] * len(rows)
+        )
+        return list(map(Failure, map(errors.__getitem__, numbers.tolist()), values, offsets))
+
+
+def _has_events(node: Node) -> bool:
+    """Return whether the rows of a node still have the ids of events."""
+    scan = _find_scan(node)
+    return scan is not None and not scan.traits.is_changing
+
+
+def _find_scan(node: Node) -> Scan | None:
+    """Return the scan whose ids the rows of a node still have."""
+    while isinstance(node, Map) and not node.multiplies:
+        node = node.inputs[0]
+    return node if isinstance(node, Scan) else None

@@ -1,0 +1,78 @@
+"""Counts, sums and extremes with the meaning that they have in DuckDB, by numpy's compiled loops."""
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.views.plan.nodes import Partial
+from fluvial.stream_apps.views.storage.hashing import as_array
+
+_INT64 = np.iinfo(np.int64)
+# The function and its neutral value. In SQL, NaN is greater than all numbers: fmin avoids it, and maximum prefers it.
+_OF_DOUBLES = {"sum": (np.add, 0.0), "min": (np.fmin, np.nan), "max": (np.maximum, -np.inf)}
+_OF_INTEGERS = {"min": (np.minimum, _INT64.max), "max": (np.maximum, _INT64.min)}
+_LOW_BITS = (1 << 32) - 1
+
+
+def fold_partial(partial: Partial, previous: pa.Array, rows: pa.Table, groups: I64, signs: I64 | int = 1) -> pa.Array:
+    """Return the result of each group after further rows, which are taken in their order.
+
+    ``previous`` has the result of each group so far, or null. ``groups`` has an index into it for each row. Only counts and exact
+    sums can take rows with the sign −1.
+    """
+    # The constant of count(*) is no column.
+    values = as_array(rows[partial.argument]) if partial.argument in rows.schema.names else pa.array(groups)
+    weights = signs
+    if values.null_count:
+        weights = weights * np.asarray(values.is_valid())
+    if partial.condition is not None:
+        weights = weights * np.asarray(as_array(rows[partial.condition]).fill_null(False))
+    # Other sums than those of counts have 128 bits.
+    if partial.function == "count" or (partial.function == "sum" and previous.type == pa.int64()):
+        counts = previous.fill_null(0).to_numpy().copy()
+        np.add.at(counts, groups, weights if partial.function == "count" else weights * _read_words(values)[:, 0])
+        return pa.array(counts)
+    if isinstance(weights, np.ndarray) and not weights.all():
+        counted = np.flatnonzero(weights)
+        return _fold_values(partial.function, previous, groups[counted], values.take(counted), weights[counted])
+    return _fold_values(partial.function, previous, groups, values, weights)
+
+
+def _fold_values(function: str, previous: pa.Array, groups: I64, values: pa.Array, signs: I64 | int) -> pa.Array:
+    had_values = np.asarray(previous.is_valid())
+    has_values = had_values.copy()
+    has_values[groups] = True
+    if pa.types.is_floating(previous.type):
+        combine, neutral = _OF_DOUBLES[function]
+        results = np.where(had_values, np.asarray(previous), neutral)
+        with np.errstate(all="ignore"):
+            combine.at(results, groups, np.asarray(values).astype(results.dtype, copy=False))
+    elif function == "sum":
+        results = _add_exactly(_read_words(previous) * had_values[:, None], groups, _read_words(values)[:, 0], signs)
+    else:
+        combine, neutral = _OF_INTEGERS[function]
+        results = np.where(had_values, _read_words(previous)[:, 0], neutral)
+        combine.at(results, groups, _read_words(values)[:, 0])
+        width = previous.type.byte_width
+        results = np.column_stack([results, results >> 63]) if width > 8 else results.astype(f"<i{width}")
+    validity = pa.py_buffer(np.packbits(has_values, bitorder="little"))
+    return pa.Array.from_buffers(previous.type, len(previous), [validity, pa.py_buffer(results.ravel())])
+
+
+def _read_words(values: pa.Array) -> I64:
+    """Return integers or times as int64[values, 1], and the digits of decimals as int64[values, 2], the low word first."""
+    width = values.type.byte_width
+    words = max(width // 8, 1)
+    content = values.buffers()[1] or b""
+    numbers = np.frombuffer(content, f"<i{width // words}", words * len(values), width * values.offset)
+    return numbers.astype(np.int64, copy=False).reshape(-1, words)
+
+
+def _add_exactly(sums: I64, groups: I64, terms: I64, signs: I64 | int) -> I64:
+    """Add terms to sums of 128 bits. Their halves are added separately, which cannot overflow below 2³¹ terms."""
+    low = sums[:, 0] & _LOW_BITS
+    middle = (sums[:, 0] >> 32) & _LOW_BITS
+    np.add.at(low, groups, signs * (terms & _LOW_BITS))
+    np.add.at(middle, groups, signs * (terms >> 32))
+    middle += low >> 32
+    return np.column_stack([(middle << 32) | (low & _LOW_BITS), sums[:, 1] + (middle >> 32)])

@@ -1,0 +1,54 @@
+"""How much one refresh of a node does; the rest waits for the next. This bounds its memory and its time.
+
+All workers must choose the same portions, so these follow from the rows, and never from settings or the machine.
+"""
+
+from bisect import bisect_left
+from collections.abc import Sequence
+
+import numpy as np
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.views.storage.changes import starts_of
+from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
+from fluvial.stream_apps.views.storage.store import Store
+
+ROWS_PER_REFRESH = 400_000
+BYTES_PER_REFRESH = 16 << 20
+# The search for failing rows continues in the next refresh, so that many of them do not stall the worker.
+STATEMENTS_PER_REFRESH = 200
+# A node with more dirty regions postpones none, and keeps only one for each scope.
+MOST_DIRTY_REGIONS = 200_000
+
+
+def count_portion_rows(row_bytes: int) -> int:
+    """Return how many rows of a size a refresh reads or produces."""
+    return min(ROWS_PER_REFRESH, 1 + BYTES_PER_REFRESH // max(row_bytes, 1))
+
+
+def count_changes(stores: Sequence[Store], regions: Regions) -> I64:
+    """Return the stored changes in each region."""
+    return sum((store.count(regions) for store in stores), np.zeros(len(regions), np.int64))
+
+
+def split_region(stores: Sequence[Store], region: Regions, rows: int) -> tuple[Regions, Regions]:
+    """Return the start of a single region with about so many stored changes, and the rest."""
+
+    def cut_at(last: int) -> Regions:
+        return Regions(region.scopes, region.firsts, np.array([last], np.int64))
+
+    positions = range(int(region.firsts[0]), int(region.lasts[0]))
+    head = cut_at(
+        positions.start + bisect_left(positions, rows, key=lambda last: count_changes(stores, cut_at(last))[0])
+    )
+    if head.lasts[0] == region.lasts[0]:
+        return region, NO_REGIONS
+    return head, Regions(region.scopes, head.lasts + 1, region.lasts)
+
+
+def limit_regions(dirty: Regions) -> Regions:
+    """Return merged regions; if they are too many, one for each scope that covers them."""
+    if len(dirty) <= MOST_DIRTY_REGIONS:
+        return dirty
+    is_first = starts_of(dirty.scopes)
+    return Regions(dirty.scopes[is_first], dirty.firsts[is_first], dirty.lasts[np.roll(is_first, -1)])

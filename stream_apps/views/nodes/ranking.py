@@ -1,0 +1,94 @@
+"""Runs `Leaders`: ranks new rows together with the stored first rows of their scopes, and forgets those that do not qualify."""
+
+from collections.abc import Mapping
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import Mask
+from fluvial.stream_apps.views.nodes.portions import count_portion_rows
+from fluvial.stream_apps.views.nodes.summaries import Summary
+from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
+from fluvial.stream_apps.views.storage.cache import ViewResourceError
+from fluvial.stream_apps.views.storage.changes import number_repetitions, numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.hashing import mix, positions_of
+from fluvial.stream_apps.views.storage.kernels import find_nth_least
+from fluvial.stream_apps.views.storage.pairs import PairIndex
+from fluvial.stream_apps.views.storage.queues import ChangeQueue
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Store
+from fluvial.stream_apps.views.workspace import MEMORY_HINT, Workspace, select_list
+
+# The id that a row has in the input. It decides ties, and stands for the row's values, which never change.
+_SOURCE = "__source"
+_NUMBER = "__number"
+
+
+class Ranker(Summary):
+    """Output rows are identified by their ranks. DuckDB only gets the columns that decide these."""
+
+    def __init__(self, node: Leaders, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        values = node.inputs[0].columns
+        self._ranks = {column: node.select[column] for column in node.columns if column not in values}
+        self._types = {**types, _SOURCE: "BIGINT", _NUMBER: "BIGINT"}
+        schema = workspace.schema_of([*KEY_COLUMNS, _SOURCE, *values, *self._ranks], self._types)
+        output = Store(workspace, schema, is_by_time=False, policy=WIDE_ROWS)
+        super().__init__(node, output, [_SOURCE, *self._ranks])
+        self._workspace = workspace
+        self._partition = partition
+        select = {_NUMBER: _NUMBER, IDENTITY: node.select[IDENTITY], **self._ranks}
+        self._query = f"SELECT {select_list(select, self._types)} {node.clauses}"
+        self._deciding = [ID, *(column for column in values if column in columns_in(self._query))]
+        self._input_columns = [*KEY_COLUMNS, *values]
+        self._waiting = ChangeQueue(workspace, self._input_columns)
+        self.queues = [self._waiting]
+
+    def is_behind(self) -> bool:
+        return bool(self._waiting)
+
+    def _take_portion(self, changes: pa.Table | None) -> pa.Table | None:
+        """Return the changes of the scopes that have waited longest, and whose stored rows make about a portion."""
+        self._waiting.append(changes)
+        if not self._waiting:
+            return None
+        changes = self._waiting.take()
+        scopes = numbers_of(changes, SCOPE)
+        index = PairIndex(scopes, np.zeros_like(scopes))
+        regions = Regions.of_rows(scopes[index.first_rows], numbers_of(changes, POSITION)[index.first_rows])
+        costs = self._output.count(regions)[regions.scopes.searchsorted(scopes[index.first_rows])]
+        most_rows = count_portion_rows(self._output.row_bytes)
+        if costs.max() > max(2 * most_rows, self._workspace.count_fitting_rows(self._output.row_bytes)):
+            raise ViewResourceError(f"one scope of its step 'top' has {costs.max():,} rows", hint=MEMORY_HINT)
+        is_due = (np.cumsum(costs) - costs < most_rows)[index.numbers]
+        if not is_due.all():
+            self._waiting.put_back(take_rows(changes, ~is_due))
+        self._waiting.spill()
+        return take_rows(changes, is_due)
+
+    def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
+        parts = [with_columns(previous, {ID: previous[_SOURCE]}), changes]
+        rows = pa.concat_tables([part.select(self._input_columns) for part in parts])
+        rows = take_rows(rows, self._find_contenders(rows))
+        numbered = with_columns(rows.select(self._deciding), {_NUMBER: np.arange(len(rows))})
+        ranked = self._workspace.run(self._query, [numbered], self._types)
+        numbers = numbers_of(ranked, _NUMBER)
+        scopes = numbers_of(rows, SCOPE)[numbers]
+        sources = numbers_of(rows, ID)[numbers]
+        ids = mix(mix(scopes, self._partition), numbers_of(ranked, IDENTITY))
+        columns = {
+            ID: mix(ids, number_repetitions(ids, sources)),
+            _SOURCE: sources,
+            **{column: ranked[column] for column in self._ranks},
+        }
+        return with_columns(take_rows(rows, numbers), columns).select(previous.schema.names)
+
+    def _find_contenders(self, rows: pa.Table) -> Mask:
+        """Return which rows are among the first of their scope by position, or tie with one of these."""
+        if not self._access.head:
+            return np.ones(len(rows), np.bool_)
+        scopes = numbers_of(rows, SCOPE)
+        positions = positions_of(rows, self._access)
+        index = PairIndex(scopes, np.zeros_like(scopes))
+        order, bounds = index.group_rows()
+        is_contender: Mask = positions <= find_nth_least(positions[order], bounds, self._access.head)[index.numbers]
+        return is_contender

@@ -1,0 +1,364 @@
+"""Runs a `Recompute`: stores changes, marks the output that reads them as dirty, and computes that again.
+
+A late event, an update and a deletion are all just changes. The stored output says what has to be removed.
+"""
+
+from collections.abc import Mapping, Sequence
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
+from fluvial.stream_apps.views.nodes.portions import (
+    MOST_DIRTY_REGIONS,
+    STATEMENTS_PER_REFRESH,
+    count_changes,
+    count_portion_rows,
+    limit_regions,
+    split_region,
+)
+from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
+from fluvial.stream_apps.views.nodes.stateful import StatefulNode
+from fluvial.stream_apps.views.plan.memory_meter import (
+    MAX_RESULT_BYTES,
+    MAX_RESULT_ROWS,
+    MAX_VALUE_BYTES,
+    LimitExceededError,
+    Limits,
+)
+from fluvial.stream_apps.views.plan.nodes import (
+    ID,
+    IDENTITY,
+    IS_STALE,
+    POSITION,
+    SCOPE,
+    SIGN,
+    UNLIMITED,
+    Join,
+    Recompute,
+    Total,
+)
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    Failure,
+    find_difference,
+    is_among,
+    keys_of,
+    measure_rows,
+    number_repetitions,
+    numbers_of,
+    take_rows,
+    with_columns,
+    with_sign,
+)
+from fluvial.stream_apps.views.storage.hashing import hash_contents, hash_rows, mix, positions_of
+from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, Store
+from fluvial.stream_apps.views.workspace import MEMORY_HINT, ExpressionError, Workspace, select_list
+
+# In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
+READS_PER_CHANGE = 4
+# The memory limit of a view until a mark in its log sets another.
+INITIAL_MEMORY_MB = 1024
+
+
+class Recomputer(StatefulNode):
+    """One node in one partition.
+
+    Attributes:
+        stores: one for each input, and the last one for the output.
+        dirty: the regions whose output may be outdated.
+        oversized: the regions whose output is left out, or lacks rows, because they exceed a limit.
+        rows_read: how many stored rows the last refresh has read.
+    """
+
+    def __init__(self, node: Recompute, types: Mapping[str, str], workspace: Workspace, partition: int) -> None:
+        self._node = node
+        self._types = types
+        self._workspace = workspace
+        self._partition = partition
+        self._identity = [column for column in node.select if column.startswith(IDENTITY)]
+        self._values = [column for column in node.select if column in types and column not in KEY_COLUMNS]
+        self._query = f"SELECT {select_list(node.select, types)} {node.clauses}"
+        self._isolator = FailureIsolator(node, types, workspace)
+        is_by_time = all(is_near_in_time(access, types) for access in node.accesses)
+        self.stores = [
+            Store(workspace, workspace.schema_of([*KEY_COLUMNS, *columns], types), is_by_time=is_by_time)
+            for columns in (*(one.columns for one in node.inputs), self._values)
+        ]
+        self._output = self.stores[-1]
+        # The stores of which a shorter region needs fewer rows.
+        self._divisible = [
+            store
+            for store, access in zip(self.stores, node.accesses, strict=False)
+            if access.position is not None and UNLIMITED not in (access.before.distance, access.after.distance)
+        ]
+        if self._divisible and isinstance(node, Join):
+            self._divisible.append(self._output)
+        self.dirty = (
+            Regions(*np.zeros((3, 1), np.int64)) if node.has_rows_without_input and partition == 0 else NO_REGIONS
+        )
+        # The totals whose statement has failed. They have no row to update, so their next change recomputes them.
+        self._failed = NO_REGIONS
+        self.oversized = NO_REGIONS
+        self._memory_mb = INITIAL_MEMORY_MB
+        self._credit = 0
+        # Where the last refresh has stopped, so that busy scopes do not keep the others waiting.
+        self._last_scope = 0
+        self.rows_read = 0
+
+    def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        """Apply the changes of each input, and return those of the output."""
+        outputs = [self._output.empty]
+        changed_rows = 0
+        changed_bytes = 0
+        for changes, access, store in zip(inputs, self._node.accesses, self.stores, strict=False):
+            if changes is None:
+                continue
+            changed_rows += len(changes)
+            changes = store.write(
+                with_columns(
+                    changes, {SCOPE: hash_rows(changes, access.scope), POSITION: positions_of(changes, access)}
+                )
+            )
+            changed_bytes += len(changes) * store.row_bytes
+            self._retry_failed(numbers_of(changes, SCOPE))
+            if isinstance(self._node, Total):
+                outputs.append(self._update_totals(changes))
+            else:
+                self.dirty |= find_affected(store, access, Regions.of_sorted(keys_of(changes)))
+        self._credit += READS_PER_CHANGE * changed_rows
+        self.rows_read = 0
+        if len(self.dirty):
+            # At least twice the changes, in order to keep up with them.
+            most_rows = max(count_portion_rows(self._row_bytes), 2 * changed_bytes // self._row_bytes)
+            most_rows = min(most_rows, self._fitting_rows // 2)
+            outputs.append(self._recompute_dirty(most_rows, failures, is_backlog=is_backlog))
+            self.dirty = limit_regions(self.dirty)
+        self._credit = max(self._credit - self.rows_read, 0) if len(self.dirty) else 0
+        return pa.concat_tables(outputs).select([ID, SIGN, *self._node.columns])
+
+    def set_memory(self, memory_mb: int) -> None:
+        """Apply a memory limit that the log has set. With a higher one, compute again what was too large."""
+        if memory_mb > self._memory_mb:
+            self.dirty |= self.oversized
+            self.oversized = NO_REGIONS
+        self._memory_mb = memory_mb
+
+    @property
+    def _scope_bytes(self) -> int:
+        """The most that a refresh can read if it cannot divide it. Rows are copied while they are sorted."""
+        return (self._memory_mb << 20) // 8
+
+    @property
+    def _row_bytes(self) -> int:
+        """The size of a row of each input together, as in the result of a join."""
+        return max(sum(store.row_bytes for store in self.stores[:-1]), 1)
+
+    def _retry_failed(self, changed_scopes: I64) -> None:
+        if len(self._failed):
+            has_changed = is_among(self._failed.scopes, changed_scopes)
+            self.dirty |= self._failed[has_changed]
+            self._failed = self._failed[~has_changed]
+        if len(self.oversized):
+            has_changed = is_among(self.oversized.scopes, changed_scopes)
+            self.dirty |= self.oversized[has_changed]
+            self.oversized = self.oversized[~has_changed]
+
+    def _update_totals(self, changes: pa.Table) -> pa.Table:
+        changes = take_rows(changes, ~is_among(numbers_of(changes, SCOPE), self.dirty.scopes))
+        if not len(changes):
+            return self._output.empty
+        regions = Regions.of_sorted(keys_of(changes))
+        old = self._output.read(regions)
+        try:
+            new = self._workspace.run(self._query, [changes, old], self._types)
+        except ExpressionError:  # recomputing finds the group
+            self.dirty |= regions
+            return self._output.empty
+        if len(stale := numbers_of(new.filter(new[IS_STALE]), SCOPE)):
+            self.dirty |= regions[is_among(regions.scopes, stale)]
+            old, new = (take_rows(rows, ~is_among(numbers_of(rows, SCOPE), stale)) for rows in (old, new))
+        return self._replace(old, [new])
+
+    def _recompute_dirty(self, most_rows: int, failures: list[Failure], *, is_backlog: bool) -> pa.Table:
+        needed = self._find_needed(self.dirty)
+        costs = np.zeros(len(self.dirty), np.int64)
+        for store, regions in zip(self.stores, needed, strict=False):
+            costs += store.count(regions.without_overlaps())
+        if is_backlog and costs.sum() > self._credit and len(self.dirty) <= MOST_DIRTY_REGIONS:
+            return self._output.empty
+        if isinstance(self._node, Join):  # the rows to replace may be many times those that it reads
+            costs = np.maximum(costs, self._output.count(self.dirty))
+        turn = np.roll(np.arange(len(costs)), -int(self.dirty.scopes.searchsorted(self._last_scope, "right")))
+        # The first region also pays for the rows that it shares with the following ones.
+        turn = turn[np.cumsum(costs[turn]) - costs[turn] <= most_rows + costs[turn[0]]]
+        if isinstance(self._node, Total) and costs[turn[0]] > most_rows:
+            self.rows_read = int(costs[turn[0]])
+            return self._fold_total(self._take_dirty(turn[:1]), most_rows, failures)
+        is_large = costs[turn] > most_rows
+        if is_large[0] and count_changes(self._divisible, self.dirty[turn[:1]])[0] > most_rows:
+            chosen, rest = split_region(self._divisible, self._take_dirty(turn[:1]), most_rows)
+            self.dirty |= rest
+            needed = self._find_needed(chosen)
+            costs = np.sum([store.count(some) for store, some in zip(self.stores, needed, strict=False)], axis=0)
+        else:
+            # A large region waits until it is the first.
+            turn = turn[np.cumsum(is_large) == is_large[0]]
+            chosen = self._take_dirty(turn)
+            needed = [regions[np.sort(turn)] for regions in needed]
+            costs = costs[turn]
+        self.rows_read = int(costs.sum())
+        if costs.max() > self._fitting_rows:
+            is_largest = np.arange(len(costs)) == costs.argmax()
+            self.dirty |= chosen[~is_largest]
+            return self._compute_if_fitting(chosen[is_largest], most_rows, failures)
+        return self._compute(chosen, needed, most_rows, failures)
+
+    def _compute_if_fitting(self, region: Regions, most_rows: int, failures: list[Failure]) -> pa.Table:
+        """Leave out a region with too many stored changes, unless enough of them cancel each other."""
+        needed = self._find_needed(region)
+        rows = sum(
+            int(numbers_of(changes, SIGN).sum())
+            for store, regions in zip(self.stores, needed, strict=False)
+            for changes in store.read_changes(regions.merged(), [SIGN])
+        )
+        if rows <= self._fitting_rows:
+            for store in self.stores:
+                store.purge()
+            return self._compute(region, needed, most_rows, failures)
+        error = LimitExceededError(f"its step '{self._node.description}' reads {rows:,} rows at once ({MEMORY_HINT})")
+        examples = [store.read_page(region, (), 1)[0] for store in self.stores[:-1]]
+        failures.append(self._isolator.describe(region, examples, error))
+        self.oversized |= region
+        return self._replace(self._output.read(region), [])
+
+    def _take_dirty(self, turn: I64) -> Regions:
+        is_chosen = np.zeros(len(self.dirty), np.bool_)
+        is_chosen[turn] = True
+        chosen = self.dirty[is_chosen]
+        self._last_scope = int(self.dirty.scopes[turn[-1]])
+        self.dirty = self.dirty[~is_chosen]
+        return chosen
+
+    @property
+    def _fitting_rows(self) -> int:
+        return max(2 * count_portion_rows(self._row_bytes), self._scope_bytes // self._row_bytes)
+
+    def _fold_total(self, group: Regions, part_rows: int, failures: list[Failure]) -> pa.Table:
+        """Compute a large group anew, by adding one part of its rows after the other."""
+        previous = self._output.empty
+        results: list[pa.Table] = []
+        for rows in self.stores[0].read_in_parts(group, part_rows):
+            try:
+                total = self._workspace.run(self._query, [rows, previous], self._types)
+            except ExpressionError as error:
+                failures.append(self._isolator.describe(group, [rows], error))
+                self._failed |= group
+                results = []
+                break
+            results = [total]
+            previous = with_sign(with_columns(total, {ID: total[SCOPE]}), ADDED).select(self._output.schema.names)
+        return self._replace(self._output.read(group), results)
+
+    def _find_needed(self, regions: Regions) -> list[Regions]:
+        return [
+            find_needed(store, access, regions) for store, access in zip(self.stores, self._node.accesses, strict=False)
+        ]
+
+    def _compute(
+        self, regions: Regions, needed: Sequence[Regions], most_rows: int, failures: list[Failure]
+    ) -> pa.Table:
+        """Replace the output in some regions. If the statement fails, or yields too many rows, halve them."""
+        previous = [self._output.empty] if isinstance(self._node, Total) else []
+        pending = [(regions, needed)]
+        old = [self._output.empty]
+        results: list[pa.Table] = []
+        statements = 0
+        result_bytes = 0
+        while pending and statements < STATEMENTS_PER_REFRESH and 2 * sum(map(len, results)) <= most_rows:
+            if 2 * result_bytes > MAX_RESULT_BYTES:
+                break
+            statements += 1
+            regions, needed = pending.pop()
+            inputs = [store.read(some.merged()) for store, some in zip(self.stores, needed, strict=False)]
+            limits = self._choose_limits(regions, inputs, most_rows)
+            earlier_failures = len(failures)
+            try:
+                rows = self._isolator.run([*inputs, *previous], failures, limits)
+                result_bytes += measure_rows(rows) if pending else 0
+                # Rows at the edges were only read for their neighbours, and lack their own.
+                results.append(take_rows(rows, regions.contain(numbers_of(rows, SCOPE), numbers_of(rows, POSITION))))
+            except (ExpressionError, LimitExceededError) as error:
+                halves_are_smaller = len(regions) > 1 or bool(self._divisible) or isinstance(self._node, Join)
+                can_halving_help = halves_are_smaller or isinstance(error, ExpressionError)
+                if can_halving_help and (halves := self._isolator.halve(regions, inputs)):
+                    pending += [(half, self._find_needed(half)) for half in halves]
+                    continue
+                failures.append(self._isolator.describe(regions, inputs, error))
+                if isinstance(self._node, Total):
+                    self._failed |= regions
+            if any(failure.is_oversized for failure in failures[earlier_failures:]):
+                self.oversized |= regions
+            old.append(self._output.read(regions))
+        for postponed, _ in pending:
+            self.dirty |= postponed
+        return self._replace(pa.concat_tables(old), results)
+
+    def _choose_limits(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> Limits:
+        return Limits(
+            value_bytes=max(self._scope_bytes, MAX_VALUE_BYTES),
+            result_bytes=max(self._scope_bytes, MAX_RESULT_BYTES),
+            result_rows=self._limit_result_rows(regions, inputs, most_rows),
+            database_bytes=3 * self._scope_bytes,
+            is_per_vector=True,
+        )
+
+    def _limit_result_rows(self, regions: Regions, inputs: Sequence[pa.Table], most_rows: int) -> int | None:
+        """Return how many rows a statement may yield, if these can be more than it reads."""
+        if self._node.fallback or not self._node.inputs:
+            return max(MAX_RESULT_ROWS, self._scope_bytes // (8 * len(self._output.schema)))
+        if not isinstance(self._node, Join):
+            return None
+        if self._isolator.halve(regions, inputs):
+            return max(most_rows, sum(map(len, inputs)))
+        return self._fitting_rows
+
+    def _replace(self, old: pa.Table, results: Sequence[pa.Table]) -> pa.Table:
+        """Store the results of the statement instead of some old rows, and return the difference."""
+        new = self._output.empty
+        contents = np.zeros(0, np.int64)
+        if results:
+            new = pa.concat_tables(results)
+            contents = hash_contents(new, self._values)
+            # With the partition in it, an id is only ever changed by one writer, whose offsets order its versions.
+            ids = hash_rows(new, (SCOPE, POSITION, *self._identity), self._partition)
+            new = with_columns(new, {ID: mix(ids, number_repetitions(ids, contents))})
+            new = with_sign(new, ADDED).select(self._output.schema.names)
+        return self._output.write(find_difference(old, hash_contents(old, self._values), new, contents))
+
+    @property
+    def is_dirty(self) -> bool:
+        return bool(len(self.dirty))
+
+    def state_bytes(self) -> int:
+        return 3 * self.dirty.scopes.nbytes
+
+    def state(self) -> State:
+        return super().state() | {
+            "dirty": self.dirty.as_array().T.copy(),
+            "failed": self._failed.as_array().T.copy(),
+            **({"oversized": self.oversized.as_array().T.copy()} if len(self.oversized) else {}),
+            "progress": np.array([self._credit, self._last_scope], np.int64),
+        }
+
+    def restore(self, arrays: Arrays) -> None:
+        super().restore(arrays)
+        self.dirty = Regions(*arrays["dirty"].T.copy())
+        self._failed = Regions(*arrays["failed"].T.copy())
+        if "oversized" in arrays:
+            self.oversized = Regions(*arrays["oversized"].T.copy())
+        self._credit, self._last_scope = arrays["progress"].tolist()

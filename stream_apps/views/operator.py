@@ -1,0 +1,353 @@
+"""The operator of a view: collects the changes of one partition, and refreshes the view at offsets that the log decides.
+
+If a clock decided, a worker could publish a row that its successor never computes, and so never deletes. Instead, a worker with
+dirty rows writes a *mark* into its partition, and whoever reads that mark refreshes there. In a backlog, the size of the records
+since the last refresh decides. So all workers publish the same changes with the same versions.
+"""
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import Self
+
+import numpy as np
+
+from fluvial.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.columnar.records import EARLIEST_MS, I64, Column
+from fluvial.diagnostics import metrics
+from fluvial.plan.digests import Fingerprint
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.operators.protocol import (
+    Arrays,
+    Flow,
+    Operator,
+    OperatorContext,
+    StageOutput,
+    TopicColumns,
+    ViewChanges,
+)
+from fluvial.stream_apps.views.alert_timing import AlertTimer
+from fluvial.stream_apps.views.alerts import ViewAlerts
+from fluvial.stream_apps.views.dataflow import TABLE, Dataflow
+from fluvial.stream_apps.views.erase.state import erase_rows
+from fluvial.stream_apps.views.marks import (
+    REFRESH_HEADER,
+    AlertMark,
+    ErasureMark,
+    mark_record,
+    read_erasure_marks,
+    read_memory_limit,
+    with_memory_limit,
+)
+from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange
+from fluvial.stream_apps.views.plan.planned import ViewStep
+from fluvial.stream_apps.views.shuffle import Piece, Receiver, cut_pieces
+from fluvial.stream_apps.views.storage.cache import ViewResourceError
+from fluvial.stream_apps.views.storage.changes import Failure
+from fluvial.stream_apps.views.storage.segments import serialize_rows
+from fluvial.stream_apps.views.storage.store import Store
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.stream_apps.views.tables.packing import open_table
+from fluvial.stream_apps.views.workspace import open_workspace
+from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
+from fluvial.transport.publisher import ProducerRecord
+from fluvial.transport.record_batches import null_value_longs
+
+# Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
+REFRESH_BYTES = 8 << 20
+RECORD_OVERHEAD_BYTES = 32
+# The shares of its time that a partition spends on the statements of one view: while records keep arriving, and afterwards.
+# So an expensive view is refreshed less often, and leaves the threads to the others.
+BUSY_SHARE = 0.1
+IDLE_SHARE = 0.5
+_OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
+
+
+class ViewOperator(Operator):
+    """Runs the nodes of a view on one partition of a table, or of the view's own topic."""
+
+    @classmethod
+    def from_step(cls, step: ViewStep, context: OperatorContext) -> Self:
+        return cls(step, context)
+
+    def __init__(self, step: ViewStep, context: OperatorContext) -> None:
+        view = step.view
+        settings = context.settings
+        workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
+        self.name = step.name
+        self.fingerprint = Fingerprint(view.digest)
+        self.view = view
+        self._context = context
+        self._workspace = workspace
+        self._table = None
+        if step.place != SHUFFLE:
+            self._table = open_table(view, step.place, workspace, context.partition)
+        self.dataflow = Dataflow(view, step.place, context.partition, workspace, self._table)
+        self._receiver = Receiver()
+        self._alerts = None
+        if view.declared.alert and step.place == SHUFFLE:
+            self._alerts = ViewAlerts(view, context.generation, context.partition)
+        self._mark_header = REFRESH_HEADER + view.name
+        self._unrefreshed_bytes = 0
+        self._counts = Counter[str]()
+        # Not in checkpoints: these only decide when marks are written.
+        self._alert_timer = AlertTimer(len(view.route))
+        self._awaits_alert_mark = False
+        self._awaits_mark = False
+        self._timer = Flush(FlushReason.TIMER, -np.inf)
+        self._marked_at = -np.inf
+        self._statement_seconds = 0.0
+        # For the ledger: all that follows from the records before this offset is published.
+        self._published_before = 0
+        # Alerts that have been pending since this offset or earlier may have an erased id in their keys.
+        self._purged_at = -1
+
+    def process(self, flow: Flow) -> None:
+        """Collect the changes in a batch, and refresh at its marks.
+
+        Raises:
+            ViewResourceError: memory or disk do not suffice.
+        """
+        try:
+            self._process(flow)
+        except ViewResourceError as error:
+            place = f"{self._context.plan.topic}[{self._context.partition}]"
+            raise ViewResourceError(
+                f"cannot compute view {self.name} in {place}: {error.message}", hint=error.hint
+            ) from None
+        if not flow.is_backlog and (self._is_rested or self.dataflow.is_behind):
+            self._request_refresh(flow.output)
+
+    def _process(self, flow: Flow) -> None:
+        batch = flow.batch
+        is_whole = len(batch) == len(flow.records)
+        record_rows = np.arange(len(batch)) if is_whole else np.searchsorted(flow.records.offset, batch.offset)
+        generations = null_value_longs(flow.records, self._mark_header)
+        marks = np.flatnonzero((generations.valid & (generations.values == self._context.generation))[record_rows])
+        erasures = read_erasure_marks(flow.records, record_rows[(batch.kind != EVENT) & (batch.tick == EARLIEST_MS)])
+        stops = np.append(marks, batch.offset.searchsorted(list(erasures)))
+        sizes = np.append(
+            0, np.cumsum((flow.records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * (batch.kind == EVENT))
+        )
+        begin = 0
+        while begin < len(batch):
+            full_at = int(sizes.searchsorted(sizes[begin] + REFRESH_BYTES - self._unrefreshed_bytes)) - 1
+            marked_at = int(stops[stops >= begin].min(initial=len(batch)))
+            last = min(full_at, marked_at)
+            end = min(last + 1, len(batch))
+            self._collect(batch, begin, end)
+            if self.dirty_since_ms is None and self.dataflow.is_dirty:
+                self.dirty_since_ms = int(flow.records.timestamp[record_rows[begin]])
+            self._unrefreshed_bytes += int(sizes[end] - sizes[begin])
+            if last < len(batch):
+                if erasure := erasures.get(int(batch.offset[last])):
+                    self._erase(erasure)
+                self._refresh(flow, int(record_rows[last]), is_backlog=last != marked_at)
+                self._update_alerts(flow, int(record_rows[last]))
+            begin = end
+            flow.report_progress()
+        if len(marks):
+            self._awaits_mark = False
+        if self._alerts is not None and (is_event := batch.kind == EVENT).any():
+            delays_ms = flow.records.timestamp[record_rows] - batch.events.longs("event_time").values
+            self._alert_timer.note_delay(delays_ms[is_event].max() / 1000)
+
+    def _update_alerts(self, flow: Flow, record_row: int) -> None:
+        records = flow.records
+        if self._alerts is None or (mark := AlertMark.read(records, record_row)) is None:
+            return
+        self._awaits_alert_mark = False
+        if any(since <= self._purged_at for since in self._alerts.pending.values()):
+            self.erasures += 1
+        if alerts := self._alerts.apply_mark(mark, int(records.offset[record_row]), int(records.timestamp[record_row])):
+            flow.output.alerts.append(alerts)
+
+    def _list_pending_alerts(self) -> list[int]:
+        """Return the ascending offsets of the changes for which this worker must write an `AlertMark`."""
+        if self._alerts is None:
+            return []
+        rebuild = self._context.deployment.rebuilds.get(self.name)
+        # `fluvial apply` writes the first one, when the rows are complete.
+        is_held = rebuild is not None and rebuild.is_unfinished and not self._alerts.has_begun
+        return [] if is_held else list(self._alerts.pending.values())
+
+    def _collect(self, batch: StageBatch, begin: int, end: int) -> None:
+        rows = begin + np.flatnonzero(batch.kind[begin:end] == EVENT)
+        ticks = end - begin - len(rows) - int((batch.kind[begin:end] == FILTERED).sum())
+        if self._table is None:
+            rows = rows[batch.events.longs("generation").values[rows] == self._context.generation]
+        duplicates = self._collect_events(batch, rows) if len(rows) else 0
+        self._counts.update(
+            ticks=ticks,
+            aggregated=len(rows) - duplicates,
+            duplicates=duplicates,
+            filtered=end - begin - ticks - len(rows),
+        )
+
+    def _collect_events(self, batch: StageBatch, rows: I64) -> int:
+        """Pass the changes of some records to the dataflow; return how many records were repetitions."""
+        if self._table is None:
+            streams, repeated = self._receiver.receive(batch.events, rows)
+            for exchange, stream in streams:
+                self.dataflow.receive(exchange, stream)
+            return repeated
+        table = self._table.declared
+        changes = self._table.apply(events_to_arrow(table, batch.events, rows, self._table.schema), batch.offset[rows])
+        if len(changes):
+            self.dataflow.receive(TABLE, serialize_rows(changes))
+        return 0 if table.primary_key else len(rows) - self._table.count_rows(changes)
+
+    def _erase(self, mark: ErasureMark) -> None:
+        if self._table is None or mark.column not in self._table.schema.names:
+            return
+        if len(changes := erase_rows(self._table, mark)):
+            self.dataflow.receive(TABLE, serialize_rows(changes))
+        self.dataflow.purges.begin_at_table()
+
+    def _refresh(self, flow: Flow, record_row: int, *, is_backlog: bool) -> None:
+        context = self._context
+        offset = int(flow.records.offset[record_row])
+        time_ms = int(flow.records.timestamp[record_row])
+        self._unrefreshed_bytes = 0
+        if self.dataflow.purges.pending:
+            self.erasures += 1
+            self._purged_at = offset
+        if not is_backlog and (memory_mb := read_memory_limit(flow.records, record_row)):
+            self.dataflow.set_memory(memory_mb)
+        started = self._workspace.cpu_seconds
+        refreshed = self.dataflow.refresh(is_backlog=is_backlog)
+        self._statement_seconds = self._workspace.cpu_seconds - started
+        if not self.dataflow.is_dirty:
+            self.dirty_since_ms = None
+            self._published_before = offset + 1
+        if self._alerts is not None and refreshed.last_changes is not None:
+            self._alerts.observe(refreshed.last_changes, offset)
+        if refreshed.result is not None:
+            flow.output.views.append(
+                ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset, time_ms)
+            )
+        for number in sorted({*refreshed.exchanged, *refreshed.purged}):
+            exchange = self.view.nodes[number]
+            assert isinstance(exchange, Exchange)
+            partitions = context.partitions[self.view.shuffle_topic]
+            changes = refreshed.exchanged.get(number)
+            pieces = [] if changes is None else list(cut_pieces(exchange, changes, partitions))
+            if number in refreshed.purged:
+                pieces += [Piece(partition, b"", is_last=True) for partition in range(partitions)]
+            flow.output.plain.append(
+                self._as_records(pieces, {"node": number, "sender_offset": offset, "event_time": time_ms})
+            )
+        flow.output.failures.extend(self._as_dead_letter(failure, offset, time_ms) for failure in refreshed.failures)
+
+    def _as_records(self, pieces: list[Piece], origin: Mapping[str, int]) -> TopicColumns:
+        constants = {**origin, "generation": self._context.generation, "sender": self._context.partition}
+        columns: dict[str, Column] = {name: longs(np.full(len(pieces), value)) for name, value in constants.items()}
+        columns["sequence"] = longs(np.arange(len(pieces)))
+        columns["rows"] = spans_from_strings([piece.rows for piece in pieces])
+        columns["is_last"] = longs(np.array([piece.is_last for piece in pieces], np.int64))
+        return TopicColumns(
+            self.view.shuffle_topic, repeat_text(None, len(pieces)), columns, [piece.partition for piece in pieces]
+        )
+
+    def _as_dead_letter(self, failure: Failure, offset: int, time_ms: int) -> DeadLetter:
+        describe = self.view.describe_column
+        values = {describe(column): text for column, text in failure.values.items()}
+        offset = offset if failure.offset is None else failure.offset
+        record = (self._context.plan.topic, self._context.partition, offset, time_ms)
+        error_type = ROW_TOO_LARGE if failure.is_oversized else EXPRESSION_ERROR
+        letter = report_left_out_row(self.name, error_type, describe(failure.message[:1000]), values, record)
+        key = None if self._table is None else values.get(self._table.declared.key or "")
+        if key is None or not failure.is_oversized:
+            return letter
+        return DeadLetter(key.encode(), letter.fields | {"key": key.encode()})
+
+    def flush(self, request: Flush, output: StageOutput) -> None:
+        """Ask for a refresh. The rows follow when the mark is read, so a bounded run must flush until nothing comes of it."""
+        if request.reason is FlushReason.END_OF_REPAIR:
+            return
+        self._request_alerts(request, output)
+        if request.reason is FlushReason.TIMER:
+            self._timer = request
+        if request.reason is not FlushReason.TIMER or self._is_rested:
+            self._request_refresh(output)
+
+    @property
+    def _is_rested(self) -> bool:
+        """Whether the timer has fired since the last mark, and late enough for the cost of the last refresh."""
+        share = BUSY_SHARE if self._unrefreshed_bytes else IDLE_SHARE
+        pause = 0.0 if self._timer.is_simulated else self._statement_seconds / share
+        return self._timer.now > self._marked_at + pause
+
+    def _request_alerts(self, request: Flush, output: StageOutput) -> None:
+        if self._awaits_alert_mark or not (offsets := self._list_pending_alerts()):
+            return
+        if mark := self._alert_timer.choose_mark(request, offsets[0], offsets[-1]):
+            self._awaits_alert_mark = True
+            self._awaits_mark = True
+            context = self._context
+            self._add_mark(mark.as_record(context.plan, context.partition, self.name, context.generation), output)
+
+    @property
+    def _can_retry_groups(self) -> bool:
+        """Whether this worker has more memory than the one that has left out groups."""
+        return self._context.settings.view_memory_mb > self.dataflow.memory_mb and self.dataflow.needs_memory
+
+    def _add_mark(self, mark: ProducerRecord, output: StageOutput) -> None:
+        memory_mb = self._context.settings.view_memory_mb
+        output.marks.append(mark if memory_mb == self.dataflow.memory_mb else with_memory_limit(mark, memory_mb))
+
+    def _request_refresh(self, output: StageOutput) -> None:
+        if self._awaits_mark or not (self.dataflow.is_dirty or self._can_retry_groups):
+            return
+        self._awaits_mark = True
+        self._marked_at = self._timer.now
+        context = self._context
+        mark = mark_record(context.plan, context.partition, self._mark_header, b"%d" % context.generation)
+        self._add_mark(mark, output)
+
+    def ledger(self) -> dict[str, int]:
+        """Return the outcomes. No event is late for a view; ``holds_rows`` is 1 while it has dirty rows or pending alerts."""
+        counts = {outcome: self._counts[outcome] for outcome in (*_OUTCOMES, "late")}
+        if oversized := self.dataflow.count_oversized():
+            counts["oversized"] = oversized
+        offsets = self._list_pending_alerts()[:1]
+        offsets += [self._published_before] if self.dataflow.is_dirty or self._can_retry_groups else []
+        return counts | ({"holds_rows": 1, "published_before": min(offsets)} if offsets else {})
+
+    def gauges(self) -> Mapping[metrics.MetricSpec, float]:
+        """Return the size of its stored rows."""
+        return {metrics.VIEW_BYTES: sum(store.size_bytes for store in self._list_stores())}
+
+    def state_bytes(self) -> int:
+        """Return the size of what every checkpoint reads. Large segments are uploaded once, and never copied."""
+        dirty_bytes = sum(one.state_bytes() for one in self.dataflow.stateful.values())
+        segments = (segment for store in self._list_stores() for segment in store.segments)
+        alert_bytes = self._alerts.state_bytes() if self._alerts else 0
+        return dirty_bytes + alert_bytes + sum(segment.size_bytes for segment in segments if segment.is_small)
+
+    def _list_stores(self) -> list[Store]:
+        stores = [store for runner in self.dataflow.stateful.values() for store in runner.stores]
+        return stores if self._table is None else [*stores, self._table.store]
+
+    def state(self, buffer: SnapshotBuffer) -> State:
+        """Return the state. Its segments never change, so they are not copied."""
+        return {
+            "counts": np.array([self._unrefreshed_bytes, *(self._counts[outcome] for outcome in _OUTCOMES)], np.int64),
+            **(self._alerts.state() if self._alerts else {}),
+            **with_prefix("nodes", self.dataflow.state()),
+            **with_prefix("input", (self._receiver if self._table is None else self._table.store).state()),
+        }
+
+    def check_libraries(self, stored_digest: str) -> None:
+        require_same_duckdb(self.name, stored_digest, self.view.digest)
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self._unrefreshed_bytes, *counts = arrays["counts"].tolist()
+        self._counts = Counter(dict(zip(_OUTCOMES, counts, strict=True)))
+        if self._alerts is not None:
+            self._alerts.restore(arrays)
+        self.dataflow.restore(part_of("nodes", arrays))
+        (self._receiver if self._table is None else self._table.store).restore(part_of("input", arrays))

@@ -1,0 +1,84 @@
+"""Plans ``GROUP BY``. The scope is the group.
+
+SELECT meter, median(power) … GROUP BY meter    Recompute: reads the rows of each changed meter
+SELECT site, avg(power) … GROUP BY site         Total in each partition → Exchange by site → Recompute of the partial sums
+"""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fluvial.stream_apps.views.plan.builder import Builder, columns_of, gather, is_gathered
+from fluvial.stream_apps.views.plan.nodes import POSITION, SCOPE, Map, Node, Recompute
+from fluvial.stream_apps.views.plan.syntax import Tree, find, print_expression, rewrite_children, signature, substitute
+from fluvial.stream_apps.views.plan.totals import TotalPlanner, is_total
+
+
+def plan_aggregation(
+    builder: Builder,
+    node: Node,
+    groups: Sequence[Tree],
+    calls: Sequence[Tree],
+    grouping_sets: Sequence[Sequence[int]] = (),
+) -> tuple[Node, dict[str, str]]:
+    """Return a node with a row for each group, and the column of each group and call by its `signature`.
+
+    ``grouping_sets`` has numbers of ``groups``, if there are several sets.
+    """
+    calls = list({signature(call): call for call in calls}.values())
+    # Arguments are computed beforehand, so that a failing one costs its own row and not the group.
+    arguments = [part for call in calls for part in find(list(call.values()), lambda part: bool(columns_of(part)))]
+    node, columns = builder.compute(node, [*groups, *arguments])
+    group_columns = columns[: len(groups)]
+    computed = dict(zip(map(signature, arguments), columns[len(groups) :], strict=True))
+    plain_calls = [rewrite_children(call, lambda part: substitute(part, computed)) for call in calls]
+    sets = [[group_columns[number] for number in numbers] for numbers in grouping_sets] or [group_columns]
+    key = tuple(dict.fromkeys(group_columns))
+    texts = [print_expression(call) for call in plain_calls]
+    results = builder.new_columns([node], texts, f"FROM __input0 {_group_by(sets, ())}")
+    if len(sets) == 1 and all(is_total(builder, call) for call in plain_calls):
+        node = _plan_totals(builder, node, key, dict(zip(results, plain_calls, strict=True)))
+    else:
+        node = _recompute_groups(builder, node, key, sets, results)
+    by_signature = {
+        signature(group): column for group, column in zip(groups, group_columns, strict=True) if columns_of(group)
+    }
+    return node, by_signature | dict(zip(map(signature, calls), results, strict=True))
+
+
+def _group_by(sets: Sequence[Sequence[str]], added: Sequence[str]) -> str:
+    return f"GROUP BY GROUPING SETS ({', '.join('(' + ', '.join((*added, *columns)) + ')' for columns in sets)})"
+
+
+def _recompute_groups(
+    builder: Builder, node: Node, key: tuple[str, ...], sets: Sequence[Sequence[str]], results: dict[str, str]
+) -> Recompute:
+    common = [column for column in key if all(column in columns for columns in sets)]
+    access = builder.choose_access(common)
+    node = gather(node, access.scope)
+    system = {name: name if access.scope else "0" for name in (SCOPE, POSITION)}
+    return Recompute(
+        kind="aggregate",
+        inputs=(node,),
+        columns=(*key, *results),
+        traits=replace(
+            node.traits,
+            key=key,
+            is_unique=len(sets) == 1,
+            not_null=node.traits.not_null & set(common),
+            is_changing=True,
+        ),
+        select=system | {column: column for column in key} | results,
+        clauses=f"FROM __input0 {_group_by(sets, tuple(system) if access.scope else ())}",
+        accesses=(access,),
+        has_rows_without_input=not all(sets),
+    )
+
+
+def _plan_totals(builder: Builder, node: Node, key: tuple[str, ...], calls: dict[str, Tree]) -> Node:
+    planner = TotalPlanner(builder, node, key)
+    formulas = {column: planner.add(call) for column, call in calls.items()}
+    total = planner.build()
+    if key and is_gathered(node, total.accesses[0].scope):
+        return Map(inputs=(total,), columns=(*key, *calls), traits=total.traits, computed=formulas)
+    merged = {column: planner.merge_partitions(formula) for column, formula in formulas.items()}
+    return replace(_recompute_groups(builder, total, key, [key], merged), kind="merge")

@@ -1,0 +1,96 @@
+"""Checks the names and types in a view with DuckDB's binder, and explains its errors."""
+
+import re
+from collections.abc import Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any, NoReturn
+
+import duckdb
+
+from fluvial.parsing.duckdb_json import parse_duckdb_json
+from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.declare.habits import NAME_HABITS, QUERY_HABITS, match_habit
+from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
+from fluvial.stream_apps.views.declare.options import find_column
+from fluvial.stream_apps.views.declare.tokens import tokenize
+from fluvial.stream_apps.views.plan.constants import check_constant_sizes, check_constants
+from fluvial.stream_apps.views.plan.database import open_database, quote_name, quote_text
+from fluvial.stream_apps.views.plan.literals import check_literals
+from fluvial.stream_apps.views.plan.refusals import explain_outside_state
+from fluvial.stream_apps.views.plan.syntax import PLANNING_BYTES, Tree
+
+# Such a word is a column if there is one, and otherwise calls a function. Only the binder knows which, so these functions are
+# replaced by macros that it cannot bind.
+_FUNCTIONS_BY_WORD = {
+    **{word: word for word in ("user", "session_user", "current_user", "current_role")},
+    **{word: word for word in ("current_catalog", "current_schema", "current_date")},
+    **{word: f"get_{word}" for word in ("current_time", "current_timestamp")},
+    **{word: f"current_{word}" for word in ("localtime", "localtimestamp")},
+}
+
+
+@cache
+def _database() -> Any:
+    database = open_database(PLANNING_BYTES)
+    for word, function in _FUNCTIONS_BY_WORD.items():
+        database.execute(f"CREATE MACRO {quote_name(function)}(__{word}) AS NULL")
+    return database
+
+
+def bind_view(view: View, tables: Sequence[SqlTable], upstream: Sequence[View], missing_hints: dict[str, str]) -> View:
+    """Return the view with its key spelled like its columns. ``missing_hints`` explain absent columns, by name.
+
+    Raises:
+        PipelineError: the query or the key is invalid.
+    """
+    with _database().cursor() as cursor:
+        for table in tables:
+            nulls = ", ".join(f"NULL::{column.type} AS {quote_name(column.name)}" for column in table.columns)
+            cursor.execute(f"CREATE TEMP VIEW {quote_name(table.name)} AS SELECT {nulls}")
+        for other in upstream:
+            cursor.execute(f"CREATE TEMP VIEW {quote_name(other.name)} AS {other.select}")
+        check_constant_sizes(view, cursor)
+        try:
+            columns = cursor.sql(f"FROM ({view.select}\n)").columns
+        except duckdb.Error as error:
+            if is_depth_error(str(error)):
+                refuse_nesting(view.select, view.location, f"view {view.name}")
+            # Only this function tells the position of the error.
+            _refuse(view, {"error_message": str(error)} | _serialize_plan(cursor, view), missing_hints)
+        check_constants(view)
+        check_literals(view, _serialize_plan(cursor, view))
+    if view.key is None:
+        return view
+    return replace(view, key=tuple(find_column(name, columns, view.key_location) for name in view.key))
+
+
+def _serialize_plan(cursor: Any, view: View) -> Tree:
+    text = cursor.execute(f"SELECT json_serialize_plan({quote_text(view.select)})").fetchall()[0][0]
+    return dict(parse_duckdb_json(text))
+
+
+def _refuse(view: View, error: dict[str, Any], missing_hints: dict[str, str]) -> NoReturn:
+    message = error["error_message"]
+    tokens = tokenize(view.select, view.location)
+    location = view.location.at_byte(view.select, int(error.get("position", 0)))
+    for token in tokens:
+        word = token.name.lower()
+        if word in _FUNCTIONS_BY_WORD and f"(__{word})" in message and (cause := explain_outside_state(word)):
+            token.location.refuse(f"view {view.name}: {word} is no column, and depends on {cause[0]}", cause[1])
+    problem, *advice = re.split(r"[.!]?\n\s*|\. (?=You might|In order to)", message.strip())
+    hint = advice[0] if advice else "correct the query, whose dialect is DuckDB's"
+    rest = next((tokens[index:] for index, token in enumerate(tokens) if token.location == location), tokens)
+    missing = re.search(r'(?:Referenced column|column named) "([^"]+)"', problem)
+    is_unknown = missing or error.get("error_subtype") == "MISSING_ENTRY"
+    if missing and missing[1].lower() in missing_hints:
+        hint = missing_hints[missing[1].lower()]
+    elif is_unknown and (habit := match_habit(rest, QUERY_HABITS | NAME_HABITS)):
+        hint = habit.hint
+    elif is_unknown and error.get("candidates"):
+        hint = f"did you mean {error['candidates'].split(',')[0]}?"
+        if rest[0].text.startswith('"'):
+            hint += " (a text needs single quotes)"
+    elif "must appear in the GROUP BY" in problem:
+        hint = "add it there, or write GROUP BY ALL"
+    location.refuse(f"view {view.name}: {problem.rstrip('.!')}", hint.rstrip("."))

@@ -1,0 +1,32 @@
+"""Applies conditions as early as possible, so that rows which they drop are neither computed, nor sent, nor stored."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fluvial.stream_apps.views.plan.builder import Builder, columns_of
+from fluvial.stream_apps.views.plan.nodes import Map, Node
+from fluvial.stream_apps.views.plan.syntax import Tree, conjuncts_of, signature
+from fluvial.stream_apps.views.plan.windows import limit_ranking
+
+
+def plan_filter(builder: Builder, node: Node, conditions: Sequence[Tree]) -> Node:
+    """Return the rows for which all conditions are true.
+
+    In ``FROM (SELECT kind, text::INT FROM t) WHERE kind = 'number'``, the condition keeps the cast from failing, as in DuckDB.
+    """
+    if isinstance(node, Map) and not node.where:
+        earlier = [condition for condition in conditions if not columns_of(condition) & node.computed.keys()]
+        conditions = [condition for condition in conditions if condition not in earlier]
+        node = replace(node, inputs=(plan_filter(builder, node.inputs[0], earlier),))
+    return builder.filter(limit_ranking(node, conditions), conditions)
+
+
+def split_condition(condition: Tree | None) -> list[Tree]:
+    """Return the conjuncts, and what their alternatives have in common: ``(k AND a) OR (k AND b)`` also gives ``k``."""
+    conditions = []
+    for conjunct in conjuncts_of(condition):
+        if conjunct["type"] == "CONJUNCTION_OR":
+            first, *others = ({signature(part): part for part in conjuncts_of(child)} for child in conjunct["children"])
+            conditions += [part for key, part in first.items() if all(key in other for other in others)]
+        conditions.append(conjunct)
+    return conditions

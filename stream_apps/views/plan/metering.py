@@ -1,0 +1,261 @@
+"""Rewrites a statement so that it asks the `memory_meter` before it builds a large value.
+
+list_sum(range(n))      becomes, in short,      list_sum(CASE WHEN __reserve(8 * n) THEN range(n) END)
+
+This happens when a statement is run, so plans and their digests do not change. Most statements have no such call, and stay as
+they are.
+"""
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from typing import Any
+
+import duckdb
+
+from fluvial.stream_apps.views.plan.from_clause import macro_arguments
+from fluvial.stream_apps.views.plan.memory_meter import VECTOR_ROWS, Allocation
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    arguments_of,
+    column_of,
+    find,
+    function_of,
+    is_aggregate,
+    is_unnesting,
+    parse_expression,
+    parse_query,
+    print_expression,
+    print_query,
+    reference,
+    rewrite,
+    walk,
+)
+from fluvial.stream_apps.views.plan.value_sizes import (
+    ITEM_BYTES,
+    RECURSION_FORMULAS,
+    SCALAR_FORMULAS,
+    SMALL_BYTES,
+    TABLE_FORMULAS,
+    Formula,
+    text_of,
+)
+
+_KEYWORDS = re.compile(rf"\b({'|'.join([*SCALAR_FORMULAS, *TABLE_FORMULAS])}|lambda|for|recursive)\b", re.I)
+_LIST_LOOP = re.compile(r"(list_|array_)?(transform|apply|filter|reduce)")
+# These look at a value, or take a part of it, without copying all of it.
+_READER = re.compile(
+    r"(list_|array_|map_|struct_|json_|regexp_)?"
+    r"(contains|has|has_any|has_all|position|indexof|extract\w*|element\w*|matches|len|length|strlen|cardinality"
+    r"|instr|strpos|starts_with|ends_with|!?~~"
+    r"|aggr|aggregate|sum|avg|min|max|count|first|last|median|stddev_\w+|var_\w+|\w+_product|compare_\w+)"
+)
+# These copy a part of a value, which is usually small. It is measured after each vector, so only the first needs an estimate.
+_SLICER = re.compile(r"(list|array)_slice|substr|substring|left|right|split_part")
+_SLICE_COPIES = VECTOR_ROWS // 8
+# DuckDB prints trees of up to 256 levels.
+_PRINTED_LEVELS = 128
+_SCHEMAS = ("main", "system", "pg_catalog")
+
+
+@lru_cache(4096)
+def meter_query(query: str) -> str:
+    """Return a valid query with the same result, which must run under `enforce_limits` unless it is the same text."""
+    if not _KEYWORDS.search(query):
+        return query
+    tree = _Rewriter(SCALAR_FORMULAS).visit(parse_query(query))
+    try:
+        return _print_deep(tree) if _is_metered(tree) else query
+    except duckdb.SerializationException:  # its subqueries alone are at DuckDB's limit of nesting
+        return query
+
+
+def meter_result(query: str, columns: Sequence[str]) -> str:
+    """Return a query that reports the size of some columns of its result, before they are copied into it."""
+    size = " + ".join(f"__bytes({column})" for column in columns)
+    reserve = f"__reserve_each({size}, {Allocation.RESULT}, true)"
+    # The limit keeps the optimizer from moving the filter to where rows are not multiplied yet.
+    return (
+        f"FROM (FROM ({query}) LIMIT {1 << 40}) WHERE CASE WHEN {size} > {2 * ITEM_BYTES} THEN {reserve} ELSE true END"
+    )
+
+
+def find_constant_calls(tree: Tree) -> Iterator[Tree]:
+    """Yield the calls that may build a large value from constants alone, the inner ones first."""
+    for part in reversed(list(walk(tree))):
+        is_candidate = function_of(part) in SCALAR_FORMULAS or _is_list_loop(part)
+        if is_candidate and _is_constant(part):
+            yield part
+
+
+@dataclass(frozen=True)
+class _Rewriter:
+    """Meters the expressions of one scope. ``item`` is the parameter of the surrounding lambda, if there is one."""
+
+    formulas: Mapping[str, Formula]
+    item: Tree | None = None
+
+    def visit(self, tree: Any) -> Any:
+        if isinstance(tree, list):
+            return list(map(self.visit, tree))
+        if not isinstance(tree, dict):
+            return tree
+        if tree.get("type") == "RECURSIVE_CTE_NODE":
+            return replace(self, formulas=SCALAR_FORMULAS | RECURSION_FORMULAS)._visit_children(tree)
+        if tree.get("type") == "TABLE_FUNCTION":
+            return tree | {"function": self._meter_table_function(self._visit_children(tree["function"]))}
+        tree = _unchain(tree)
+        if _is_list_loop(tree):
+            return self._meter_loop(tree)
+        formula = self.formulas.get(function_of(tree))
+        if formula is None or not _is_constant(tree):  # the parts of a constant are checked when the view is declared
+            tree = self._visit_children(tree)
+        if formula and (arguments := arguments_of(tree)) and (size := formula(arguments)):
+            call = _with_arguments(tree, [reference(f"__a{number}") for number in range(len(arguments))])
+            return self._reserve(size, call, arguments) | {"alias": tree["alias"]}
+        return tree
+
+    def _visit_children(self, tree: Tree) -> Tree:
+        # Comprehensions would take a further stack frame for each level.
+        return dict(zip(tree, map(self.visit, tree.values()), strict=True))
+
+    def _meter_table_function(self, call: Tree) -> Tree:
+        """Let the first argument that depends on a row ask for the memory, because the call itself cannot stand in a CASE."""
+        formula = TABLE_FORMULAS.get(function_of(call))
+        arguments = arguments_of(call)
+        if function_of(call) == "hop":
+            arguments = [macro_arguments(call)[name] for name in ("time_column", "size", "step")]
+        number = next((number for number, argument in enumerate(arguments) if not _is_constant(argument)), None)
+        if formula is None or number is None or not (size := formula(arguments)):
+            return call
+        metered = self._reserve(size, reference(f"__a{number}"), arguments)
+        return dict(rewrite(call, lambda part: metered if part is arguments[number] else None))
+
+    def _meter_loop(self, call: Tree) -> Tree:
+        """Count what a lambda returns, and a copy for each item of what it reads from outside."""
+        items, function, *others = arguments_of(call)
+        is_reduction = function_of(call).endswith("reduce")
+        inner = replace(self, item=_parameters_of(function)[0])
+        items = self.visit(items)
+        body = inner.visit(function["expr"])
+        has_long_text = any(len(text_of(part) or "") > SMALL_BYTES for part in walk(body))
+        if is_reduction or has_long_text or not _is_constant(function) or _is_metered([items, body]):
+            columns = []
+            size = f"len(__a0) * {ITEM_BYTES}"
+            for column, reader in _find_free_columns(function):
+                if not _READER.fullmatch(reader):
+                    columns.append(column)
+                    copies = f"least(len(__a0), {_SLICE_COPIES})" if _SLICER.fullmatch(reader) else "len(__a0)"
+                    size += f" + {copies} * __bytes(__a{len(columns)})"
+            # Even a short list is reported: that tells the meter that the previous vector is freed.
+            items = self._reserve(size, reference("__a0"), [items, *columns], free_bytes=0)
+            if not function_of(call).endswith("filter"):
+                body = inner._reserve("__bytes(__a0)", reference("__a0"), [body])
+        return _with_arguments(call, [items, function | {"expr": body}, *self.visit(others)])
+
+    def _reserve(self, size: str, value: Tree, arguments: Sequence[Tree], free_bytes: int = SMALL_BYTES) -> Tree:
+        """Return an expression that reserves ``size``, and then computes ``value``. In both, ``__a0`` is the first argument."""
+        by_name = {f"__a{number}": argument for number, argument in enumerate(arguments)}
+        varying = [name for name, argument in by_name.items() if not _is_constant(argument)]
+        allocation = Allocation.ROW if varying else Allocation.CONSTANT
+        if self.item is not None:
+            by_name["__loop_item"] = self.item
+            varying.append("__loop_item")
+            allocation = Allocation.LAMBDA
+            free_bytes = 2 * ITEM_BYTES
+        has_null = " OR ".join(f"{name} IS NULL" for name in varying) or "false"
+        fits = f"CASE WHEN {size} > {free_bytes} THEN __reserve({size}, {allocation}, {has_null}) ELSE true END"
+        guarded = _fill(parse_expression(f"CASE WHEN {fits} THEN __value END"), {"__value": value})
+        # Literals stay in place, where they decide types. Other arguments become parameters, so that each is computed once.
+        parameters = {name: argument for name, argument in by_name.items() if not _can_repeat(argument)}
+        guarded = _fill(guarded, {name: argument for name, argument in by_name.items() if name not in parameters})
+        if not parameters:
+            return guarded
+        names = ", ".join(parameters)
+        call = parse_expression(f"invoke(lambda {names}: NULL, {names})")
+        return _with_arguments(call, [arguments_of(call)[0] | {"expr": guarded}, *parameters.values()])
+
+
+def _print_deep(tree: Tree) -> str:
+    """Return the text of a query or expression of any depth. Deep calls are printed separately."""
+    calls: list[Tree] = []
+
+    def shorten(part: Any, level: int) -> Any:
+        if isinstance(part, list):
+            return [shorten(child, level + 1) for child in part]
+        if not isinstance(part, dict) or part.get("type") == "TABLE_FUNCTION":
+            return part
+        if level > _PRINTED_LEVELS and (function_of(part) not in ("", "row") or part.get("class") == "CASE"):
+            calls.append(part)
+            return reference(f"__deep_call{len(calls) - 1}") | {"alias": part["alias"]}
+        return {key: shorten(child, level + 1) for key, child in part.items()}
+
+    text = print_expression(shorten(tree, 0)) if "class" in tree else print_query(shorten(tree, 0))
+    return re.sub(r"__deep_call(\d+)", lambda match: _print_deep(calls[int(match[1])]), text) if calls else text
+
+
+def _fill(template: Tree, values: Mapping[str, Tree]) -> Tree:
+    return dict(rewrite(template, lambda part: values.get(column_of(part) or "")))
+
+
+def _with_arguments(call: Tree, expressions: Sequence[Tree]) -> Tree:
+    pairs = zip(call["arguments"], expressions, strict=True)
+    return call | {"arguments": [argument | {"expression": expression} for argument, expression in pairs]}
+
+
+def _unchain(tree: Tree) -> Tree:
+    """Return ``name.repeat(3)`` as ``repeat(name, 3)``. The parser takes the column for a schema."""
+    if not function_of(tree) or not tree["schema"] or tree["schema"].lower() in _SCHEMAS:
+        return tree
+    *column_names, function = tree["qualified_name"]["path"]
+    subject = {"name": "", "expression": reference("") | {"column_names": column_names}}
+    unqualified = {"catalog": "", "schema": "", "qualified_name": {"path": [function]}}
+    return tree | unqualified | {"arguments": [subject, *tree["arguments"]]}
+
+
+def _is_lambda(tree: Tree) -> bool:
+    """The parser also takes JSON's ``->`` for one."""
+    return tree.get("syntax_type") == "LAMBDA_KEYWORD"
+
+
+def _is_list_loop(tree: Tree) -> bool:
+    return bool(_LIST_LOOP.fullmatch(function_of(tree))) and any(map(_is_lambda, arguments_of(tree)[1:2]))
+
+
+def _parameters_of(function: Tree) -> list[Tree]:
+    return arguments_of(function["lhs"]) or [function["lhs"]]
+
+
+def _is_metered(tree: Any) -> bool:
+    return any(function_of(part) == "__reserve" for part in walk(tree))
+
+
+def _reads_rows(expression: Tree) -> bool:
+    is_special = expression["class"] in ("SUBQUERY", "WINDOW", "STAR", "POSITIONAL_REFERENCE")
+    return is_special or is_aggregate(expression) or is_unnesting(expression)
+
+
+def _is_constant(expression: Tree) -> bool:
+    return not any(_find_free_columns(expression)) and not find(expression, _reads_rows)
+
+
+def _can_repeat(expression: Tree) -> bool:
+    return expression["class"] == "COLUMN_REF" or (_is_constant(expression) and not find(expression, _is_lambda))
+
+
+def _find_free_columns(tree: Any, bound: frozenset[str] = frozenset(), reader: str = "") -> Iterator[tuple[Tree, str]]:
+    """Yield the columns that are no parameters of lambdas in a tree, each with the function or operator that reads it."""
+    if isinstance(tree, list):
+        for child in reversed(tree):  # the arguments of ``invoke`` before its long lambda
+            yield from _find_free_columns(child, bound, reader)
+    if not isinstance(tree, dict) or ("class" in tree and _reads_rows(tree)):
+        return
+    if tree.get("class") == "COLUMN_REF" and tree["column_names"][0].lower() not in bound:
+        yield tree, reader
+    if _is_lambda(tree):
+        bound |= {(column_of(parameter) or "").lower() for parameter in _parameters_of(tree)}
+    if "class" in tree:
+        reader = function_of(tree) or tree["type"].lower()
+    for child in _unchain(tree).values():
+        yield from _find_free_columns(child, bound, reader)

@@ -1,0 +1,277 @@
+"""The nodes of a view's plan. Rows that are added to or removed from the tables flow through them to the view.
+
+Each column has a name such as ``__c7`` that is unique in the view, and keeps it from node to node. The statement of a node reads
+its inputs as ``__input0``, ``__input1`` and so on. Fields are part of the stored format, unless they have ``repr=False``: see
+`fluvial.stream_apps.views.plan.digests`.
+"""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+from fluvial.stream_apps.views.plan.obstacles import Fallback
+
+# Columns that workers add. All are BIGINT, but for the sign.
+ID = "__id"  # identifies a row among those of its node
+SIGN = "__sign"  # 1: the row is added; −1: it is removed
+SCOPE = "__scope"  # a hash of the row's scope
+POSITION = "__position"  # orders the rows of a scope
+# Columns that statements return.
+IDENTITY = "__identity"  # the prefix of those that tell the rows of one scope and position apart
+IS_STALE = "__is_stale"  # see `Total`
+
+# The place of the nodes that run on the view's own topic, and not on that of a table.
+SHUFFLE = ""
+# A distance beyond all positions.
+UNLIMITED = 1 << 62
+
+# Identifiers, which digests contain. Messages use `Recompute.description`.
+Kind = Literal[
+    "aggregate",
+    "constant",
+    "except",
+    "intersect",
+    "join",
+    "merge",
+    "merge panes",
+    "ranking",
+    "session",
+    "subquery",
+    "top",
+    "total",
+    "whole query",
+    "window",
+]
+
+_COLUMN = re.compile(r"\b__c\d+\b")
+
+
+def columns_in(*texts: str) -> set[str]:
+    """Return the columns that pieces of SQL read."""
+    return {column for text in texts for column in _COLUMN.findall(text)}
+
+
+def is_time(sql_type: str) -> bool:
+    """Return whether a type is a date or an instant. Its positions are microseconds."""
+    return sql_type in ("DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE")
+
+
+def is_number(sql_type: str) -> bool:
+    """Return whether a type is a number that Arrow has too."""
+    return bool(re.fullmatch(r"U?(TINYINT|SMALLINT|INTEGER|BIGINT)|HUGEINT|FLOAT|DOUBLE|DECIMAL\(\d+,\d+\)", sql_type))
+
+
+def can_be_scope(sql_type: str) -> bool:
+    """Return whether equal values of a type have equal hashes. Intervals do not: 30 days equal a month."""
+    sql_type = sql_type.removesuffix("[]")
+    return is_time(sql_type) or is_number(sql_type) or sql_type in ("VARCHAR", "BLOB", "BOOLEAN", "UUID", "TIME")
+
+
+@dataclass(frozen=True, slots=True)
+class Traits:
+    """What is known about the rows of a node.
+
+    Attributes:
+        place: the table in whose partitions they are computed, or `SHUFFLE`.
+        partitioning: the columns that decide a row's partition. Empty: all rows are in partition 0. None: no columns do.
+        key: the columns by which users would look a row up.
+        is_unique: whether no two rows have the same key.
+        not_null: the columns that are never null.
+        is_changing: whether rows are removed, other than by an erasure.
+    """
+
+    place: str
+    partitioning: tuple[str, ...] | None = None
+    key: tuple[str, ...] = ()
+    is_unique: bool = False
+    not_null: frozenset[str] = frozenset()
+    is_changing: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Reach:
+    """How far in one direction the input of an output row extends from its position: as far as any of these says.
+
+    Attributes:
+        distance: a difference of positions, or `UNLIMITED`.
+        rows: a number of rows with other positions. ``lag(x, 2)`` reaches back 2.
+        gap: up to the first two neighbours that are further apart than this.
+    """
+
+    distance: int = 0
+    rows: int = 0
+    gap: int = 0
+
+    def __or__(self, other: "Reach") -> "Reach":
+        if UNLIMITED in (self.distance, other.distance):
+            return WHOLE_SCOPE
+        return Reach(max(self.distance, other.distance), max(self.rows, other.rows), max(self.gap, other.gap))
+
+
+WHOLE_SCOPE = Reach(UNLIMITED)
+
+
+@dataclass(frozen=True, slots=True)
+class Access:
+    """Which rows of one input an output row depends on. Workers store the input in the order of scope and position.
+
+    Attributes:
+        scope: only rows that have its values in these columns.
+        position: the column that orders a scope: a time, a number or `ID`. Without one, all rows have the same position.
+        before: only rows that are so far before its position,
+        after: or so far after it.
+        head: if not 0, only so many rows from the start of the scope.
+    """
+
+    scope: tuple[str, ...] = ()
+    position: str | None = None
+    before: Reach = Reach()
+    after: Reach = Reach()
+    head: int = 0
+    is_descending: bool = False
+    has_nulls_first: bool = False
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Node:
+    """A step of a view. ``columns`` are those that it passes on."""
+
+    inputs: tuple["Node", ...] = field(default=(), repr=False)
+    columns: tuple[str, ...]
+    traits: Traits = field(repr=False)
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Scan(Node):
+    """The rows of a table, without repeated events and replaced versions. ``fields`` has the table's name of each column."""
+
+    table: str
+    fields: Mapping[str, str]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Map(Node):
+    """Filters, extends or multiplies each row on its own, so it has no state. Other columns than ``computed`` pass through."""
+
+    computed: Mapping[str, str] = field(default_factory=dict)
+    where: str = ""
+    source: str = "__input0"
+    multiplies: bool = False
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Exchange(Node):
+    """Sends each row through the view's topic, to the partition that ``key`` decides."""
+
+    key: tuple[str, ...]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Union(Node):
+    """All rows of its inputs, which have the same columns."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Recompute(Node):
+    """Stores its inputs, runs a statement over the parts that have changed, and passes on the difference from before.
+
+    Attributes:
+        kind: what it does.
+        select: the expression of each column, and of `SCOPE`, `POSITION` and those of `IDENTITY`.
+        clauses: the statement from ``FROM`` on.
+        accesses: one for each input.
+        has_rows_without_input: whether it must be computed before any row has arrived, like ``SELECT count(*)``.
+        fallback: why it runs a whole query, if it does.
+    """
+
+    kind: Kind
+    select: Mapping[str, str]
+    clauses: str
+    accesses: tuple[Access, ...]
+    has_rows_without_input: bool = False
+    fallback: Fallback | None = field(default=None, repr=False)
+
+    @property
+    def description(self) -> str:
+        """What it does, for people."""
+        return f"whole query, because of {self.fallback}" if self.fallback else self.kind
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Join(Recompute):
+    """A join. If its statement fails, the pairs of rows for which ``fallible_condition`` fails count as no match.
+
+    ``safe_condition`` is the rest of its ``ON``, and ``join_type`` what precedes ``JOIN``.
+    """
+
+    join_type: str
+    safe_condition: str
+    fallible_condition: str
+
+
+@dataclass(frozen=True, slots=True)
+class Partial:
+    """``function(argument) FILTER (condition)``, for count, sum, min or max of a column or a constant."""
+
+    function: str
+    argument: str = "1"
+    condition: str | None = None
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Total(Recompute):
+    """Counts, sums and extremes, which are updated from the changes alone.
+
+    Its statement reads changes, with their `SIGN`, and as ``__input1`` its own previous rows. Where that is not enough, because
+    the maximum of a group was removed, it sets `IS_STALE`, and is run again over the group's rows without a previous one.
+
+    Attributes:
+        groups: the columns of its ``GROUP BY``.
+        partials: the meaning of its columns for events. The first one counts the rows.
+    """
+
+    groups: tuple[str, ...]
+    partials: Mapping[str, Partial]
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Fold(Total):
+    """A total of a `Scan` of events per key and fixed time bucket. Compiled loops compute it instead of its statement.
+
+    Attributes:
+        fields: those of the scan.
+        bucket: the one of ``groups`` that the scan does not have: the start of the ``width_us`` around the event's time.
+        mapping: filters the events and computes arguments, if that is needed.
+    """
+
+    fields: Mapping[str, str]
+    bucket: str
+    width_us: int
+    mapping: Map | None
+
+    @property
+    def arguments(self) -> list[str]:
+        """The columns that its partials read."""
+        return sorted(columns_in(*(f"{one.argument} {one.condition}" for one in self.partials.values())))
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Accumulate(Total):
+    """A total that stores only its output. It has no statement: compiled loops compute it.
+
+    Attributes:
+        can_subtract: whether it has only counts and exact sums. If not, an erasure makes it read its input again.
+    """
+
+    can_subtract: bool
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class Leaders(Recompute):
+    """A top N by rank that stores only its output. An erasure makes it read its input again."""
+
+
+@dataclass(frozen=True, eq=False, kw_only=True)
+class DeltaJoin(Join):
+    """An inner join on equal keys. It stores only its inputs, and joins the changes of each with the rows of the other."""

@@ -1,0 +1,1 @@
+"""The passes that add tables and views to a deployment's plan. `fluvial.plan.planner` has their order."""

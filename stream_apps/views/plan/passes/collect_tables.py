@@ -1,0 +1,77 @@
+"""Give each table that is declared in SQL its topic, so that pipelines can read it by name. Check the names of views too.
+
+Input:  CREATE TABLE readings …, with the topic prefix "team-"
+Output: graph.tables["readings"], and "team-readings" in graph.event_topics and graph.schemas
+"""
+
+import re
+from dataclasses import replace
+
+from fluvial.declare.pipelines import Pipeline
+from fluvial.declare.topics import Topic
+from fluvial.errors import PipelineError
+from fluvial.plan.drafts import GraphDraft, sources_of
+from fluvial.stream_apps.views.declare.definitions import SqlTable, View
+from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
+
+# What Kafka, Avro and Cassandra all allow.
+_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
+_SYSTEM_TABLES = ("alerts", "replays", "schema_migrations", "series", "series_catalogue", "store_marks")
+
+
+def collect_tables(graph: GraphDraft) -> None:
+    """Fill ``tables``, and add their topics and schemas."""
+    tables = [table for declaration in graph.declarations for table in declaration.tables]
+    views = [view for declaration in graph.declarations for view in declaration.views]
+    _check_names(graph, [*tables, *views])
+    for declared in tables:
+        table = graph.tables[declared.name] = replace(declared, topic=graph.kafka.topic(declared.topic))
+        if table.source and table.source.topic == table.topic:
+            table.location.refuse(
+                f"table {table.name} would be copied into the topic that it is read from",
+                f"a table has a topic of its own name: call it {table.name}_copy, or set kafka.topic_prefix",
+            )
+        graph.schemas[table.topic] = table_schema(table)
+        try:
+            graph.event_topics[table.topic] = table_topic(table)
+        except PipelineError as error:
+            table.location.refuse(error.message, error.hint)
+    for pipeline in graph.declared.values():
+        _check_reader(graph, pipeline, views)
+
+
+def _check_names(graph: GraphDraft, statements: list[SqlTable | View]) -> None:
+    owners = {pipeline.name.lower(): "a pipeline" for pipeline in graph.declared.values()}
+    owners |= {lookup.name.lower(): "a lookup" for pipeline in graph.declared.values() for lookup in pipeline.join}
+    owners |= {lookup.name.lower(): "a lookup" for declaration in graph.declarations for lookup in declaration.lookups}
+    for statement in statements:
+        if not _NAME.fullmatch(statement.name):
+            statement.location.refuse(
+                f"{statement.name!r} cannot be the name of a topic and a table",
+                "use up to 48 ASCII letters, digits and underscores, and no digit first",
+            )
+        if isinstance(statement, View) and statement.name.lower() in _SYSTEM_TABLES:
+            statement.location.refuse(f"{statement.name} is a table of fluvial itself", "rename the view")
+        if owner := owners.get(statement.name.lower()):
+            shipped = "; worker.shipped = false removes the shipped pipelines" if owner == "a pipeline" else ""
+            statement.location.refuse(f"{statement.name} is also the name of {owner}", f"rename one{shipped}")
+        kind = "view" if isinstance(statement, View) else "table"
+        owners[statement.name.lower()] = f"the {kind} at {statement.location}"
+
+
+def _check_reader(graph: GraphDraft, pipeline: Pipeline, views: list[View]) -> None:
+    """Refuse a pipeline that reads rows which change, or that describes a table differently."""
+    hint = "pipelines read events: write it as a view"
+    stated = {graph.kafka.topic(origin.name): origin for origin in sources_of(pipeline) if isinstance(origin, Topic)}
+    for view in views:
+        if pipeline.source in (view.name, f"fluvial.{view.name}") and not stated and not pipeline.event:
+            view.location.refuse(f"pipeline {pipeline.name} cannot read view {view.name}", hint)
+    for table in graph.tables.values():
+        if table.primary_key and table.topic in (graph.find_input(pipeline), *stated):
+            table.location.refuse(f"pipeline {pipeline.name} cannot read the changing table {table.name}", hint)
+        topic = replace(graph.event_topics[table.topic], name=table.name, source=None)
+        if table.topic in stated and replace(stated[table.topic], name=table.name) != topic:
+            table.location.refuse(
+                f"pipeline {pipeline.name} declares the topic of table {table.name} differently",
+                f'rename one, or use source="{table.name}", or in a Join {topic!r}',
+            )

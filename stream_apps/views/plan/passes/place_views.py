@@ -1,0 +1,17 @@
+"""Places a step on each topic that a view reads.
+
+Input:  a join of readings and meters
+Output: steps on readings, on meters, and on fluvial.VIEW.shuffle
+"""
+
+from collections.abc import Iterator
+
+from fluvial.plan.drafts import Placement, Workload
+from fluvial.stream_apps.views.plan.planned import ViewStep
+
+
+def place_views(workload: Workload) -> Iterator[Placement]:
+    """Yield the steps of all views."""
+    for view in workload.views:
+        for place, topic in view.topics.items():
+            yield Placement(topic, view.event_times.get(place, "event_time"), ViewStep(view, place))

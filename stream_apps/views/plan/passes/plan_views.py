@@ -1,0 +1,44 @@
+"""Check and plan the views.
+
+Input:  CREATE MATERIALIZED VIEW hours AS SELECT … FROM iot_readings …
+Output: graph.views["hours"], and graph.tables["iot_readings"] for the topic that it reads
+"""
+
+from dataclasses import replace
+
+from fluvial.plan.drafts import GraphDraft
+from fluvial.stream_apps.views.plan.nodes import Recompute
+from fluvial.stream_apps.views.plan.planned import SHUFFLE_SCHEMA
+
+
+def plan_views(graph: GraphDraft) -> None:
+    """Fill ``views``, and add a notice for each query that cannot be divided."""
+    views = [view for declaration in graph.declarations for view in declaration.views]
+    if not views:
+        return
+    # These load DuckDB, which pipelines do without.
+    from fluvial.stream_apps.views.plan.complexity import ComplexityChecker, refusing_oversized
+    from fluvial.stream_apps.views.plan.planner import plan_view
+    from fluvial.stream_apps.views.plan.resolving import ViewResolver
+
+    checker = ComplexityChecker(graph.tables.values(), views)
+    for view in views:
+        with refusing_oversized(view):
+            checker.check(view)
+    resolver = ViewResolver(graph, views)
+    for view in views:
+        result_topic = graph.kafka.topic(f"fluvial.{view.name}")
+        with refusing_oversized(view):
+            resolved = resolver.resolve(view)
+            planned = plan_view(resolved.view, resolved.tables, resolved.upstream, result_topic)
+        graph.notices += [
+            f"{view.location}: view {view.name} recomputes a {node.description}; each change reads all rows of that query, "
+            f"in one partition (see `fluvial explain {view.name}`)"
+            for node in planned.nodes
+            if isinstance(node, Recompute) and node.fallback
+        ]
+        graph.views[view.name] = replace(
+            planned,
+            event_times={name: graph.event_topics[table.topic].event_time for name, table in planned.tables.items()},
+        )
+        graph.schemas[planned.shuffle_topic] = SHUFFLE_SCHEMA

@@ -1,0 +1,171 @@
+"""A planned view, and the step that runs its nodes. Importing this loads neither DuckDB nor Arrow."""
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from fluvial.plan.steps import Step
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.views.plan.digests import digest_plan
+from fluvial.stream_apps.views.plan.duckdb_version import add_duckdb_version
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Fold, Node, Recompute, Scan
+from fluvial.stream_apps.views.plan.results import derive_layout
+from fluvial.stream_apps.views.plan.table_schemas import origin_columns
+from fluvial.stream_apps.views.results.layout import ViewLayout
+
+SHUFFLE_SUFFIX = ".shuffle"
+# A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
+SHUFFLE_SCHEMA = {
+    "type": "record",
+    "name": "ShuffledRows",
+    "namespace": "fluvial",
+    "fields": [
+        {
+            "name": "event_time",
+            "type": {"type": "long", "logicalType": "timestamp-millis"},
+            "doc": "When it was computed.",
+        },
+        {"name": "generation", "type": "long"},
+        {"name": "node", "type": "int", "doc": "The number of the exchange in the view's plan."},
+        {"name": "sender", "type": "int", "doc": "The partition that has computed the rows."},
+        {"name": "sender_offset", "type": "long"},
+        {"name": "sequence", "type": "long"},
+        {"name": "rows", "type": "bytes", "doc": "A piece of an Arrow stream."},
+        {"name": "is_last", "type": "boolean", "doc": "Whether this piece completes the stream."},
+    ],
+}
+
+
+@dataclass(frozen=True, eq=False)
+class PlannedView:
+    """A view and its plan. The views that it reads are part of that plan, so it depends on tables only.
+
+    Attributes:
+        declared: what the user has written.
+        upstream: the views that it reads, each after those that it reads itself.
+        tables: the tables that it reads, by name, with the full names of their topics.
+        columns: those of its result.
+        key: the columns by which its rows are looked up, apart from ``time``. Several rows may have the same values.
+        time: the column by which they are ordered in time, if there is one.
+        nodes: each after its inputs. The last one has the result.
+        outputs: for each of ``columns``, that of the last node.
+        types: the SQL type of each column of the nodes.
+        labels: what people would call each; see `describe_column`.
+        event_times: the time field of the topic of each table.
+        alert_columns: of an alert, those of the last node with its key as a text, its time in ms, its value and its bound.
+    """
+
+    declared: View
+    upstream: tuple[View, ...]
+    tables: Mapping[str, SqlTable]
+    result_topic: str
+    columns: tuple[SqlColumn, ...]
+    key: tuple[str, ...]
+    time: str | None
+    nodes: tuple[Node, ...]
+    outputs: tuple[str, ...]
+    types: Mapping[str, str]
+    labels: Mapping[str, str]
+    event_times: Mapping[str, str] = field(default_factory=dict)
+    alert_columns: tuple[str, ...] = ()
+
+    @property
+    def name(self) -> str:
+        """The name of the view and of its table."""
+        return self.declared.name
+
+    @cached_property
+    def layout(self) -> ViewLayout:
+        """How its table and result topic store its rows."""
+        return derive_layout(self)
+
+    @property
+    def shuffle_topic(self) -> str:
+        """The topic through which all of its exchanges go. It exists only if it is among `topics`."""
+        return self.result_topic + SHUFFLE_SUFFIX
+
+    @cached_property
+    def topics(self) -> dict[str, str]:
+        """The topics in whose partitions its nodes run, by place."""
+        places = dict.fromkeys(node.traits.place for node in self.nodes)
+        return {place: self.shuffle_topic if place == SHUFFLE else self.tables[place].topic for place in places}
+
+    @property
+    def table_topics(self) -> dict[str, str]:
+        """`topics` without its own."""
+        return {place: topic for place, topic in self.topics.items() if place != SHUFFLE}
+
+    @property
+    def route(self) -> list[str]:
+        """The topics in the order in which changes pass them. Its own is repeated for each exchange of the longest way."""
+        exchanges: dict[Node, int] = {}
+        for node in self.nodes:
+            exchanges[node] = isinstance(node, Exchange) + max((exchanges[one] for one in node.inputs), default=0)
+        return [*self.table_topics.values(), *[self.shuffle_topic] * exchanges[self.nodes[-1]]]
+
+    def needs_keys_together(self, table_name: str) -> bool:
+        """Return whether its rows are wrong if a record key of a table has records in several partitions."""
+        own = [node for node in self.nodes if isinstance(node, Recompute) and node.traits.place == table_name]
+        return bool(self.tables[table_name].primary_key) or any(
+            one.traits.partitioning and set(one.traits.partitioning) <= set(access.scope)
+            for node in own
+            for one, access in zip(node.inputs, node.accesses, strict=True)
+        )
+
+    def fields_of(self, table_name: str) -> list[str]:
+        """Return the columns of a table that it reads, or needs in order to tell rows apart and to erase them."""
+        table = self.tables[table_name]
+        names = {table.key, table.deleted, *table.identity_columns, *table.primary_key, *table.version}
+        for node in self.nodes:
+            if isinstance(node, Scan) and node.table == table_name:
+                names.update(node.fields.values())
+        return [column.name for column in table.columns if column.name in names]
+
+    def fold_of(self, place: str) -> Fold | None:
+        """Return the node that reads a table with the compiled strategy, if there is one. No other node reads it then."""
+        return next((node for node in self.nodes if isinstance(node, Fold) and node.traits.place == place), None)
+
+    def describe_column(self, sql: str) -> str:
+        """Return a column or an expression of the nodes in the user's words."""
+        return re.sub(r"\b__c\d+\b", lambda match: self.describe_column(self.labels.get(match[0], "?")), sql)
+
+    @cached_property
+    def digest(self) -> str:
+        """A digest of the plan and of DuckDB's version. Formatting, comments and unread columns of tables have no influence."""
+        tables = [
+            (t.name, t.key, t.time, t.identity, t.primary_key, t.version or origin_columns(t), t.deleted)
+            for t in self.tables.values()
+        ]
+        stored = [
+            (table.name, column.name, column.type)
+            for table in self.tables.values()
+            for column in table.columns
+            if column.name in self.fields_of(table.name)
+        ]
+        edges = [[self.nodes.index(one) for one in node.inputs] for node in self.nodes]
+        plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
+        parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
+        return add_duckdb_version(digest_plan(parts, self.types))
+
+
+@dataclass(frozen=True)
+class ViewStep(Step):
+    """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
+
+    operator = "views.operator:ViewOperator"
+    view: PlannedView
+    place: str
+
+    @property
+    def name(self) -> str:
+        return self.view.name
+
+    @property
+    def can_skip_records(self) -> bool:
+        # Shuffled records are differences. Without one of them, rows stay that follow from no input.
+        return self.place != SHUFFLE
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        return (self.view.result_topic, *([self.view.shuffle_topic] if SHUFFLE in self.view.topics else []))

@@ -1,0 +1,146 @@
+"""Plans a valid view: divides its query into nodes, prunes and rewrites them, and derives the key of its table."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
+from fluvial.stream_apps.views.plan.alerts import plan_alert
+from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.database import quote_name
+from fluvial.stream_apps.views.plan.distinct_counts import split_distinct_counts
+from fluvial.stream_apps.views.plan.folds import fold_totals
+from fluvial.stream_apps.views.plan.from_clause import tables_in
+from fluvial.stream_apps.views.plan.names import Field, Relation
+from fluvial.stream_apps.views.plan.nodes import Node, Scan, is_time
+from fluvial.stream_apps.views.plan.panes import aggregate_panes
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.pruning import prune_columns
+from fluvial.stream_apps.views.plan.queries import QueryPlanner, Readable
+from fluvial.stream_apps.views.plan.summaries import summarize
+from fluvial.stream_apps.views.plan.syntax import (
+    PlanTooLargeError,
+    has_collation,
+    parse_expression,
+    parse_query,
+    print_query,
+)
+from fluvial.stream_apps.views.plan.windows import plan_windows
+
+MAX_STEPS = 10_000
+
+
+def plan_view(view: View, tables: Sequence[SqlTable], earlier: Sequence[View], result_topic: str) -> PlannedView:
+    """Return the plan of a view that can read some tables, and the ``earlier`` views."""
+    builder = Builder()
+    readables = {
+        table.name.lower(): Readable(partial(_describe_table, table), partial(_read_table, builder, table))
+        for table in tables
+    }
+    planner = QueryPlanner(builder, readables)
+    upstream = _find_upstream(view, earlier)
+    for other in upstream:
+        planner = planner.with_query(other.name, parse_query(other.select))
+    query = parse_query(view.select)
+    if has_collation([parse_query(other.select) for other in upstream]):
+        # The types of nodes have no collations, so all that reads such a column must be in one statement.
+        definitions = (f"{quote_name(other.name)} AS ({print_query(parse_query(other.select))})" for other in upstream)
+        query = parse_query(f"WITH {', '.join(definitions)} FROM ({print_query(query)})")
+        planner = QueryPlanner(builder, readables)
+    result = planner.plan_query(query)
+    traits = result.node.traits
+    names = {one.column: one.name for one in reversed(result.fields)}
+    visible_key = [column for column in dict.fromkeys(traits.key) if column in names]
+    times = [names[column] for column in visible_key if is_time(builder.types[column])]
+    key = tuple(names[column] for column in visible_key if names[column] not in times) if view.key is None else view.key
+    by_name = {table.name: table for table in tables}
+    time = next((name for name in times if name not in key), None)
+    last, alert_columns = plan_alert(builder, result, view.alert, key, time) if view.alert else (result.node, [])
+    if _count_steps(last) > MAX_STEPS:
+        raise PlanTooLargeError(f"its plan has more than {MAX_STEPS:,} steps")
+    pruned = prune_columns(last, {*result.columns, *alert_columns})
+    root = fold_totals(pruned, by_name, builder.types)
+    for rule in (aggregate_panes, split_distinct_counts, summarize):
+        root = _rewrite_nodes(root, partial(rule, builder))
+    nodes = _list_nodes(root)
+    return PlannedView(
+        declared=view,
+        upstream=upstream,
+        tables={node.table: by_name[node.table] for node in nodes if isinstance(node, Scan)},
+        result_topic=result_topic,
+        columns=tuple(
+            SqlColumn(one.name, builder.types[one.column], one.column not in traits.not_null) for one in result.fields
+        ),
+        key=key,
+        time=time,
+        nodes=nodes,
+        outputs=tuple(result.columns),
+        types=builder.types,
+        labels=builder.labels,
+        alert_columns=tuple(alert_columns),
+    )
+
+
+def _describe_table(table: SqlTable) -> list[tuple[str, str]]:
+    return [(column.name, column.type) for column in table.columns]
+
+
+def _read_table(builder: Builder, table: SqlTable) -> Relation:
+    scan = builder.scan(table)
+    columns = {name: column for column, name in scan.fields.items()}
+    node: Node = scan
+    if table.identity and table.key not in table.identity:
+        # Each partition drops its own repetitions. Without the record key in the identity, others are in other partitions.
+        choices = [[columns[name] for name in ((part,) if isinstance(part, str) else part)] for part in table.identity]
+        is_missing = [" AND ".join(f"{column} IS NULL" for column in choice) for choice in choices]
+        parts = [
+            f"CASE WHEN {' AND '.join(f'{other} IS NULL' for other in choice[:number])} THEN {column} END"
+            if number
+            else column
+            for choice in choices
+            for number, column in enumerate(choice)
+        ]
+        node, _ = plan_windows(
+            builder, node, [parse_expression(f"row_number() OVER (PARTITION BY {', '.join(parts)})")]
+        )
+        node = builder.filter(node, [parse_expression(" OR ".join([f"{node.columns[-1]} = 1", *is_missing]))])
+    return Relation(node, tuple(Field(name, column) for name, column in columns.items()))
+
+
+def _find_upstream(view: View, earlier: Sequence[View]) -> tuple[View, ...]:
+    names = set(tables_in(parse_query(view.select)))
+    upstream = []
+    for other in reversed(earlier):
+        if other.name.lower() in names:
+            upstream.append(other)
+            names.update(tables_in(parse_query(other.select)))
+    return tuple(reversed(upstream))
+
+
+def _list_nodes(root: Node) -> tuple[Node, ...]:
+    """Return each node once, after its inputs. Several nodes can share an input."""
+    nodes: dict[Node, None] = {}
+
+    def visit(node: Node) -> None:
+        for source in node.inputs:
+            if source not in nodes:
+                visit(source)
+        nodes[node] = None
+
+    visit(root)
+    return tuple(nodes)
+
+
+def _count_steps(root: Node) -> int:
+    """Return how many nodes there are after pruning, which copies a shared input for each reader."""
+    steps: dict[Node, int] = {}
+    for node in _list_nodes(root):
+        steps[node] = 1 + sum(steps[source] for source in node.inputs)
+    return steps[root]
+
+
+def _rewrite_nodes(root: Node, rule: Callable[[Node], Node]) -> Node:
+    rewritten: dict[Node, Node] = {}
+    for node in _list_nodes(root):
+        rewritten[node] = rule(replace(node, inputs=tuple(rewritten[one] for one in node.inputs)))
+    return rewritten[root]

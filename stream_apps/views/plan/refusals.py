@@ -1,0 +1,148 @@
+"""Refuses queries whose result is not decided by the rows of their tables. Workers would disagree about it."""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+
+from fluvial.stream_apps.views.declare.definitions import View, check_name
+from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, find_habit
+from fluvial.stream_apps.views.declare.tokens import tokenize
+from fluvial.stream_apps.views.plan.database import MACRO_PARAMETERS
+from fluvial.stream_apps.views.plan.from_clause import macro_arguments
+from fluvial.stream_apps.views.plan.references import locate
+from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, fetch_value, function_of, parse_query, walk
+
+# The part of a query, what is wrong with it, and the way out.
+_Refusal = tuple[Tree, str, str]
+
+_CLOCK = re.compile(r"now|today|age|transaction_timestamp|(get_)?(current_|local|current_local)(date|time|timestamp)")
+_ENVIRONMENT = re.compile(
+    r"current_\w+|(session_)?user|version|getvariable|getenv|in_search_path|txid_current|json_serialize_plan|(duckdb|pragma)_\w+"
+)
+_TABLE_FUNCTIONS = (*MACRO_PARAMETERS, "unnest", "range", "generate_series", "repeat", "json_each", "json_tree")
+_LISTS = ("list", "array_agg")
+_SORTS = ("list_sort", "array_sort", "list_reverse_sort", "array_reverse_sort")
+_ORDER_DEPENDENT = {
+    **dict.fromkeys(("first", "last", *_LISTS), "write {}(value ORDER BY …)"),
+    **dict.fromkeys(("any_value", "arbitrary"), "write min(value), or {}(value ORDER BY …)"),
+    **dict.fromkeys(("string_agg", "group_concat", "listagg"), "write {}(value, ',' ORDER BY …)"),
+    **dict.fromkeys(
+        (
+            "json_group_array",
+            "json_group_object",
+            "json_group_structure",
+            "variant_group_array",
+            "variant_group_object",
+        ),
+        "write to_json(list(value ORDER BY …))",
+    ),
+}
+_ORDERED_WINDOW_FUNCTIONS = ("row_number", "ntile", "lag", "lead", "first_value", "last_value", "nth_value", "fill")
+_HASH_HINT = "derive it from the row: hash(id) % 100 < 10 keeps a tenth, and md5(…) makes an id"
+IMPORT_HINT = "declare a table, and fill it with `fluvial import`"
+
+
+def check_deterministic(view: View) -> None:
+    """Raise a `PipelineError` for the first part of a valid query that a view cannot have."""
+    tokens = tokenize(view.select, view.location)
+    for token in tokens:
+        check_name(token.name, token.location)
+    parts = list(walk(parse_query(view.select)))
+    unordered = {id(child) for part in parts for child in _children_whose_order_is_lost(part)}
+    for part in parts:
+        refusals = [*_check_source(part), *_check_call(part), *(() if id(part) in unordered else _check_order(part))]
+        for culprit, problem, hint in refusals:
+            location = locate(view, culprit)
+            habit = find_habit(tokens, QUERY_HABITS)
+            location.refuse(
+                f"view {view.name}: {problem}", habit.hint if habit and habit.location == location else hint
+            )
+
+
+@cache
+def explain_outside_state(function: str) -> tuple[str, str] | None:
+    """Return what a function depends on besides its arguments, and the way out; None if there is nothing."""
+    if _CLOCK.fullmatch(function):
+        return "the clock", "keep the time as a column, and compare it with now() when you read the view"
+    if _ENVIRONMENT.fullmatch(function):
+        return "the database that runs it", "write the value into the view"
+    definition = _volatile_functions_and_macros().get(function, "")
+    if definition is None or function == "reservoir_quantile":
+        return "chance or other outside state", "use quantile_disc()" if "quantile" in function else _HASH_HINT
+    called = sorted(set(re.findall(r'\w+(?="?\()|current_\w+', definition.lower())) - {function})
+    return next(filter(None, map(explain_outside_state, called)), None)
+
+
+@cache
+def _volatile_functions_and_macros() -> dict[str, str | None]:
+    """Return the definition of each macro, and None for each volatile function. ``error`` only fails, and always does."""
+    return dict(
+        fetch_value(
+            """list([function_name, macro_definition]) FROM duckdb_functions()
+            WHERE function_type = 'macro' OR (stability = 'VOLATILE' AND function_name <> 'error')"""
+        )
+    )
+
+
+def _check_source(part: Tree) -> Iterator[_Refusal]:
+    if part.get("sample"):
+        yield part.get("from_table", part), "SAMPLE chooses rows by chance", _HASH_HINT
+    if part.get("type") == "SHOW_REF":
+        yield part, "DESCRIBE, SHOW and SUMMARIZE read the catalog", "run them with `fluvial sql`"
+    if part.get("at_clause"):
+        yield part, "AT reads an earlier state of a table", "use ASOF JOIN with a table of events"
+    if part.get("type") != "TABLE_FUNCTION":
+        return
+    function = function_of(part["function"])
+    if function in ("query", "query_table"):
+        yield part, f"{function}() hides which tables are read", "write the table or the query directly"
+    elif function not in _TABLE_FUNCTIONS:
+        hint = f"{IMPORT_HINT}, or use one of {', '.join(_TABLE_FUNCTIONS)}"
+        yield part, f"{function}() cannot be read by a view", hint
+    elif parameters := MACRO_PARAMETERS.get(function):
+        arguments = macro_arguments(part["function"])
+        events = arguments.get("events", {})
+        is_name = "column_names" in events or events.get("literal", {}).get("kind") == "STRING"
+        if not is_name or set(arguments) != set(parameters):
+            hint = f"write {function}({', '.join(parameters)}), with the name of a table, view or WITH query"
+            yield part, f"{function}() has the wrong arguments", hint
+
+
+def _check_call(part: Tree) -> Iterator[_Refusal]:
+    if part.get("class") == "PARAMETER":
+        yield part, "a view has no parameters", "make the value a column, and filter when you read the view"
+    function = part.get("function_name", "").lower()
+    # With one argument, age counts from today. In a.age(b), the parser takes the first for a schema.
+    if function == "age" and len(arguments_of(part)) + (len(part["qualified_name"]["path"]) > 1) == 2:
+        return
+    if function and (cause := explain_outside_state(function)):
+        yield part, f"{function}() depends on {cause[0]}", cause[1]
+
+
+def _children_whose_order_is_lost(part: Tree) -> list[Tree]:
+    if part.get("subquery_type") == "EXISTS":
+        return [part["subquery"]["node"]]
+    if function_of(part) in _SORTS:
+        return [argument for argument in arguments_of(part) if function_of(argument) in _LISTS]
+    return []
+
+
+def _check_order(part: Tree) -> Iterator[_Refusal]:
+    problem = "depends on the order of the rows, which have none"
+    if part.get("ref_type") == "POSITIONAL":
+        yield part["right"], f"POSITIONAL JOIN {problem}", "join on row_number() OVER (ORDER BY …)"
+    modifiers = part.get("modifiers", ())
+    if not any(modifier["type"] == "ORDER_MODIFIER" for modifier in modifiers):
+        for modifier in modifiers:
+            if modifier["type"].startswith("LIMIT"):
+                yield modifier, f"{'LIMIT' if modifier.get('limit') else 'OFFSET'} {problem}", "add ORDER BY before it"
+            elif modifier.get("distinct_on_targets"):
+                yield modifier, f"DISTINCT ON {problem}", "add ORDER BY, which says what row is kept"
+    function = part.get("function_name", "").lower()
+    if function_of(part) in _ORDER_DEPENDENT and not part["order_bys"]["orders"]:
+        yield part, f"{function}() {problem}", _ORDER_DEPENDENT[function].format(function)
+    if part.get("class") == "WINDOW" and not part["orders"]:
+        counts_rows = part["start"].endswith("ROWS") or part["end"].endswith("ROWS")
+        is_ordered = function in (*_ORDERED_WINDOW_FUNCTIONS, *_ORDER_DEPENDENT)
+        if counts_rows or (is_ordered and not part.get("arg_orders")):
+            yield part, f"{function}() {problem}", "add ORDER BY to OVER (…)"

@@ -1,0 +1,151 @@
+"""Plans one ``SELECT``, clause by clause in the order in which SQL evaluates them."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from fluvial.stream_apps.views.plan.aggregates import plan_aggregation
+from fluvial.stream_apps.views.plan.builder import columns_of
+from fluvial.stream_apps.views.plan.from_clause import Environment
+from fluvial.stream_apps.views.plan.names import Field, Namespace, Relation
+from fluvial.stream_apps.views.plan.nodes import Node
+from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError, Obstacle
+from fluvial.stream_apps.views.plan.subqueries import SubqueryPlanner
+from fluvial.stream_apps.views.plan.syntax import (
+    Tree,
+    column_of,
+    conjuncts_of,
+    fetch_value,
+    find,
+    integer_of,
+    is_aggregate,
+    is_subquery,
+    is_window,
+    parse_expression,
+    print_expression,
+    reference,
+    signature,
+    substitute,
+)
+from fluvial.stream_apps.views.plan.windows import plan_limit, plan_windows
+
+_ALL_ROWS = 1 << 48
+
+
+class SelectPlanner:
+    """Plans one query whose columns have these ``names``."""
+
+    def __init__(self, environment: Environment, query: Tree, names: Sequence[str]) -> None:
+        self._builder = environment.builder
+        self._query = query
+        self._names = names
+        self._modifiers = {modifier["type"]: modifier for modifier in query["modifiers"]}
+        if len(self._modifiers) < len(query["modifiers"]):
+            raise NotDivisibleError(Obstacle.REPEATED_MODIFIER)
+        self._subqueries = SubqueryPlanner(environment)
+
+    def plan(self, source: Relation, where: Sequence[Tree] = ()) -> Relation:
+        """Return the result of the query, whose ``FROM`` gives ``source`` and has left the conditions ``where``."""
+        query = self._query
+        select, namespace = Namespace(source.fields, self._subqueries.resolve).resolve_select(query["select_list"])
+        if len(select) != len(self._names):
+            raise NotDivisibleError(Obstacle.SEVERAL_COLUMNS)
+        node = self._subqueries.filter(source.node, [namespace.resolve(part) for part in where])
+        groups = self._resolve_groups(select, namespace)
+        if len(query["group_sets"]) > 1 and not all(map(columns_of, groups)):
+            raise NotDivisibleError(Obstacle.GROUPING_CONSTANT)
+        is_grouped = bool(
+            groups
+            or query["group_sets"]
+            or query["having"]
+            or find([select, query["qualify"], query["modifiers"]], is_aggregate)
+        )
+        # In HAVING, DuckDB replaces an alias even inside an expression that is a group.
+        in_having = replace(namespace, groups=frozenset(map(signature, filter(column_of, groups))))
+        if is_grouped:
+            namespace = replace(namespace, groups=frozenset(map(signature, groups)))
+        targets = self._modifiers.get("DISTINCT_MODIFIER", {}).get("distinct_on_targets", ())
+        # The expressions that are still to be computed. Each node replaces some of their parts by its columns.
+        clauses = {
+            "select": select,
+            "having": [in_having.resolve(part) for part in conjuncts_of(query["having"])],
+            "qualify": [namespace.resolve(part) for part in conjuncts_of(query["qualify"])],
+            "distinct_on": [self._resolve_output(target, select, namespace) for target in targets],
+            "orders": self._resolve_orders(select, namespace) if targets or "LIMIT_MODIFIER" in self._modifiers else [],
+        }
+        if is_grouped:
+            node, columns = self._subqueries.lift(node, [groups, find(clauses, is_aggregate)])
+            groups, clauses = substitute([groups, clauses], columns)
+            node, columns = plan_aggregation(
+                self._builder, node, groups, find(clauses, is_aggregate), query["group_sets"]
+            )
+            clauses = substitute(clauses, columns)
+            node = self._subqueries.filter(node, clauses.pop("having"))
+        node, columns = self._subqueries.lift(node, clauses)
+        clauses = substitute(clauses, columns)
+        node, columns = plan_windows(self._builder, node, find(clauses, is_window))
+        clauses = substitute(clauses, columns)
+        return self._plan_output(self._subqueries.filter(node, clauses["qualify"]), clauses)
+
+    def _plan_output(self, node: Node, clauses: dict[str, list[Tree]]) -> Relation:
+        """Compute the columns, and apply ``DISTINCT`` and ``LIMIT``."""
+        node, columns = self._builder.compute(
+            node, [*clauses["select"], *(order["expression"] for order in clauses["orders"])]
+        )
+        outputs = columns[: len(self._names)]
+        orders = [
+            order | {"expression": reference(column)}
+            for order, column in zip(clauses["orders"], columns[len(outputs) :], strict=True)
+        ]
+        if clauses["distinct_on"]:
+            call = parse_expression("row_number() OVER ()") | {"partitions": clauses["distinct_on"], "orders": orders}
+            node, _ = plan_windows(self._builder, node, [call])
+            node = self._subqueries.filter(node, [parse_expression(f"{node.columns[-1]} = 1")])
+        elif "DISTINCT_MODIFIER" in self._modifiers:
+            if not set(columns) <= set(outputs):
+                raise NotDivisibleError(Obstacle.DISTINCT_ORDER)
+            node, _ = plan_aggregation(self._builder, node, [reference(column) for column in outputs], [])
+        if modifier := self._modifiers.get("LIMIT_MODIFIER"):
+            if modifier["limit_type"] != "ROW_COUNT":
+                raise NotDivisibleError(Obstacle.PERCENT_LIMIT)
+            limit = _count_rows(modifier["limit"], _ALL_ROWS)
+            node = plan_limit(self._builder, node, orders, limit, _count_rows(modifier["offset"], 0))
+        return Relation(node, tuple(map(Field, self._names, outputs)))
+
+    def _resolve_groups(self, select: list[Tree], namespace: Namespace) -> list[Tree]:
+        if self._query["aggregate_handling"] != "FORCE_AGGREGATES":
+            groups = self._query["group_expressions"]
+            return [
+                select[number - 1] if (number := integer_of(group)) else namespace.resolve(group) for group in groups
+            ]
+        plain = [item for item in select if not find(item, lambda part: is_aggregate(part) or is_window(part))]
+        groups = [item for item in plain if columns_of(item)]
+        if find(plain, is_subquery) or not (groups or find(select, is_aggregate)):
+            raise NotDivisibleError(Obstacle.GROUP_BY_ALL)
+        return groups
+
+    def _resolve_orders(self, select: list[Tree], namespace: Namespace) -> list[Tree]:
+        orders = self._modifiers.get("ORDER_MODIFIER", {}).get("orders", [])
+        if len(orders) == 1 and print_expression(orders[0]["expression"]) == "COLUMNS(*)":  # ORDER BY ALL
+            return [orders[0] | {"expression": item} for item in select]
+        return [
+            order | {"expression": self._resolve_output(order["expression"], select, namespace)} for order in orders
+        ]
+
+    def _resolve_output(self, expression: Tree, select: list[Tree], namespace: Namespace) -> Tree:
+        """Resolve an item of ``ORDER BY`` or ``DISTINCT ON``, where the names and numbers of the result come first."""
+        if number := integer_of(expression):
+            return select[number - 1]
+        name = (column_of(expression) or "").lower()
+        by_name = {own.lower(): item for own, item in zip(self._names, select, strict=True)}
+        return namespace.aliases.get(name) or by_name.get(name) or namespace.resolve(expression)
+
+
+def _count_rows(expression: Tree | None, default: int) -> int:
+    """Return the value of ``LIMIT`` or ``OFFSET``."""
+    if find(expression, is_subquery):
+        raise NotDivisibleError(Obstacle.SUBQUERY_IN_LIMIT)
+    return (
+        default
+        if expression is None
+        else fetch_value(f"coalesce(CAST({print_expression(expression)} AS BIGINT), {default})")
+    )

@@ -1,0 +1,81 @@
+"""Chooses the nodes that store no input, and moves them before a repartition.
+
+Total of counts and exact sums                   becomes     Accumulate
+events → Total with extremes or doubles          becomes     events → Accumulate
+events → top                                     becomes     events → Leaders
+events → Exchange → top                          becomes     events → Leaders → Exchange → top
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.folds import can_fold
+from fluvial.stream_apps.views.plan.nodes import (
+    Accumulate,
+    DeltaJoin,
+    Exchange,
+    Leaders,
+    Map,
+    Node,
+    Partial,
+    Recompute,
+    Scan,
+    Total,
+    can_be_scope,
+)
+
+# Workers find the first rows by insertion, which is slow for more.
+MOST_LEADERS = 1_000
+
+
+def summarize(builder: Builder, node: Node) -> Node:
+    """Return what replaces a node of a pruned plan, or that node."""
+    if type(node) is Total:
+        total = accumulate(builder, node.inputs[0], node.groups, node.partials)
+        return node if total is None else replace(total, columns=node.columns, traits=node.traits)
+    if type(node) is not Recompute or node.kind != "top" or " QUALIFY " not in node.clauses:
+        return node
+    if node.accesses[0].head > MOST_LEADERS:
+        return node
+    [source] = node.inputs
+    if _can_be_read_again(source):
+        return Leaders(**vars(node))
+    if isinstance(source, Exchange) and _can_be_read_again(rows := source.inputs[0]):
+        traits = replace(rows.traits, is_changing=True)
+        local = replace(Leaders(**vars(node)), inputs=(rows,), columns=rows.columns, traits=traits)
+        return replace(node, inputs=(replace(source, inputs=(local,)),))
+    return node
+
+
+def accumulate(
+    builder: Builder, source: Node, groups: tuple[str, ...], partials: Mapping[str, Partial]
+) -> Accumulate | None:
+    """Return the totals within each partition; None if they need DuckDB, or a copy of their input."""
+    types = builder.types
+    if not all(can_be_scope(types[column]) for column in groups):
+        return None
+    if not all(can_fold(partial, set(source.columns), types) for partial in partials.values()):
+        return None
+    can_subtract = all(one.function in ("count", "sum") and types[name] != "DOUBLE" for name, one in partials.items())
+    if not can_subtract and not _can_be_read_again(source):
+        return None
+    return Accumulate(
+        kind="total",
+        inputs=(source,),
+        columns=(*groups, *partials),
+        traits=replace(source.traits, key=groups, is_unique=True, is_changing=True),
+        select={},
+        clauses="",
+        accesses=(builder.choose_access(groups),),
+        groups=groups,
+        partials=partials,
+        can_subtract=can_subtract,
+    )
+
+
+def _can_be_read_again(node: Node) -> bool:
+    """Return whether only an erasure removes rows of a node, and its partition can compute them all from what it stores."""
+    if isinstance(node, Map):
+        return not node.multiplies and _can_be_read_again(node.inputs[0])
+    return isinstance(node, Scan | DeltaJoin) and not node.traits.is_changing

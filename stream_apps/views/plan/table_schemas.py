@@ -1,0 +1,124 @@
+"""The topic and the Avro schema of a table that is declared in SQL, and the columns of a topic that is not."""
+
+from collections.abc import Mapping
+from typing import Any
+
+from fluvial.avro.schema import ColumnSpec, column_layout, parse_type
+from fluvial.avro.sql_types import (
+    MICROS,
+    ORIGIN_TYPES,
+    RECORD_TIME,
+    SQL_TABLE,
+    SQL_TYPE,
+    TIMESTAMPS,
+    TIMESTAMPTZ,
+    TOMBSTONE,
+    SqlType,
+    parse_sql_type,
+)
+from fluvial.declare.topics import Topic
+from fluvial.errors import SchemaError
+from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
+
+NAMESPACE = "fluvial.tables"
+_SQL_TYPES = {
+    "boolean": "BOOLEAN",
+    "int": "BIGINT",
+    "long": "BIGINT",
+    "float": "DOUBLE",
+    "double": "DOUBLE",
+    "string": "VARCHAR",
+    "enum": "VARCHAR",
+    "bytes": "BLOB",
+    "fixed": "BLOB",
+}
+_TIME_TYPES = {"timestamp": TIMESTAMPTZ, "local-timestamp": "TIMESTAMP", "time": "TIME"}
+_PER_SECOND = {"millis": 1_000, "micros": 1_000_000, "nanos": 1_000_000_000}
+
+
+def table_schema(table: SqlTable) -> dict[str, Any]:
+    """Return the Avro schema of a table's records, with its `fluvial.avro.tables.TableRules`.
+
+    Raises:
+        PipelineError: a table cannot have the type of a column.
+    """
+    time = _event_time(table)
+    fields = [_as_field(table, column) for column in (*table.columns, *origin_columns(table))]
+    if time is not None:
+        fields.append({"name": MICROS, "type": "int", "default": 0, "doc": f"The microseconds after {time}: 0 to 999."})
+    if table.primary_key:
+        fields.append({"name": TOMBSTONE, "type": "boolean", "default": False, "doc": "Whether the key has no row."})
+    rules = {
+        "record_key": _record_key(table),
+        "time": time,
+        "not_null": [c.name for c in table.columns if not c.is_nullable or c.name in (time, *table.primary_key)],
+        "primary_key": list(table.primary_key),
+        "version": list(table.version),
+        "deleted": table.deleted,
+    }
+    return {"type": "record", "name": table.name, "namespace": NAMESPACE, "fields": fields, SQL_TABLE: rules}
+
+
+def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
+    """Return the further fields that the records of change data have. Views don't see them."""
+    return tuple(map(SqlColumn, ORIGIN_TYPES, ORIGIN_TYPES.values())) if table.has_change_data else ()
+
+
+def table_topic(table: SqlTable) -> Topic:
+    """Return a table as producers and pipelines see it. It has a key if the record key is one text or integer."""
+    time = _event_time(table)
+    identity = tuple(part for part in table.identity if part != time)
+    has_time = time in table.identity
+    keys = [c for c in table.columns if [c.name] == _record_key(table) and c.name in (table.key, *table.primary_key)]
+    key = next((c.name for c in keys if _parse_type(c).carrier in ("string", "int", "long")), None)
+    identity = (MICROS, *identity) if has_time else identity
+    return Topic(table.topic, f"{NAMESPACE}.{table.name}", key, time or RECORD_TIME, identity, has_time, table.source)
+
+
+def schema_columns(schema: Mapping[str, Any]) -> tuple[SqlColumn, ...]:
+    """Return the columns of a topic that is declared in Python, as pipelines read it: a decimal is a double."""
+    return tuple(map(_as_column, column_layout(parse_type(schema)).columns))
+
+
+def _as_column(spec: ColumnSpec) -> SqlColumn:
+    is_nullable = spec.null_index >= 0
+    meaning, _, unit = spec.item.annotation.rpartition("-")
+    if spec.kind == "long" and meaning in _TIME_TYPES and unit in _PER_SECOND:
+        return SqlColumn(spec.name, _TIME_TYPES[meaning], is_nullable, _PER_SECOND[unit])
+    if spec.kind == "long" and spec.item.annotation == "date":
+        return SqlColumn(spec.name, "DATE", is_nullable)
+    brackets = "[]" if spec.kind in ("strings", "doubles") else ""
+    return SqlColumn(spec.name, _SQL_TYPES[spec.item.kind] + brackets, is_nullable)
+
+
+def _event_time(table: SqlTable) -> str | None:
+    """The times of a changing table are plain values: a deletion has none, and they may be in the future."""
+    times = (column.name for column in table.columns if column.name == table.time and column.type in TIMESTAMPS)
+    return None if table.primary_key else next(times, None)
+
+
+def _record_key(table: SqlTable) -> list[str]:
+    """All versions of a row, and all repetitions of an event, must get to the same partition."""
+    if table.key is not None:
+        return [table.key]
+    if table.primary_key or table.identity:
+        return [part for part in table.primary_key or table.identity if isinstance(part, str)]
+    return [table.time or table.columns[0].name]
+
+
+def _parse_type(column: SqlColumn) -> SqlType:
+    try:
+        return parse_sql_type(column.type)
+    except SchemaError as error:
+        column.location.refuse(error.message, error.hint)
+
+
+def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
+    avro_type = _parse_type(column).as_avro(f"{NAMESPACE}.{table.name}.{column.name}_type")
+    if column.name == _event_time(table):
+        avro_type["logicalType"] = avro_type["logicalType"].replace("micros", "millis")
+    # A deletion has only the primary key, and a truncation not even that.
+    is_optional = column.name not in table.primary_key if table.primary_key else column.is_nullable
+    if is_optional or table.has_change_data:
+        return {"name": column.name, "type": ["null", avro_type], "default": None, SQL_TYPE: column.type}
+    return {"name": column.name, "type": avro_type, SQL_TYPE: column.type}

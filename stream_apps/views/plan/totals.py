@@ -1,0 +1,141 @@
+"""Plans counts, sums, means and extremes, whose cost does not grow with their group. See `Total`.
+
+Each aggregate keeps a few *partial* columns. A changed row is turned into partials too, negative ones if it is removed, and is
+merged with the group's previous row: ``avg(x)`` keeps ``sum`` and ``count``, and removing x = 3 merges (−3, −1).
+"""
+
+import re
+from dataclasses import replace
+
+from fluvial.stream_apps.views.plan.builder import Builder
+from fluvial.stream_apps.views.plan.nodes import (
+    IS_STALE,
+    POSITION,
+    SCOPE,
+    SIGN,
+    Node,
+    Partial,
+    Total,
+    can_be_scope,
+    is_number,
+)
+from fluvial.stream_apps.views.plan.syntax import Tree, arguments_of, column_of, function_of, print_expression
+
+# A sum of doubles is recomputed after a removal if its terms were so much larger than it is: its rounding error is then about
+# 1e-12 of its value. Otherwise, adding and removing 1e20 would lose all other terms.
+MOST_CANCELLATION = 1e4
+_HAS_REMOVALS = f"min({SIGN}) < 0"
+
+
+def is_total(builder: Builder, call: Tree) -> bool:
+    """Return whether an aggregate of plain columns can be updated from changes alone."""
+    function = function_of(call)
+    arguments = arguments_of(call)
+    if not function or call["distinct"] or call["export_state"] or call["order_bys"]["orders"] or len(arguments) > 1:
+        return False
+    if function in ("count", "count_star"):
+        return True
+    sql_type = builder.types.get(column_of(arguments[0]) or "", "")
+    return (
+        can_be_scope(sql_type)
+        if function in ("min", "max")
+        else function in ("sum", "avg", "mean") and is_number(sql_type)
+    )
+
+
+class TotalPlanner:
+    """Collects the partial columns of the aggregates over ``node``, grouped by ``key``."""
+
+    def __init__(self, builder: Builder, node: Node, key: tuple[str, ...]) -> None:
+        self._builder = builder
+        self._node = node
+        self._key = key
+        self._groups = ", ".join((SCOPE, POSITION, *key))
+        # By partial column: its value for a changed row, and how its values are merged.
+        self._of_row: dict[str, str] = {}
+        self._merged: dict[str, str] = {}
+        self._extremes: list[str] = []
+        # Only an erasure removes events, which is too rare to keep further columns for.
+        self._stale_conditions = ["false" if node.traits.is_changing else "true"]
+        self._rows = self._add_partial("BIGINT", SIGN, "sum({})")
+        self._partials = {self._rows: Partial("count")}
+
+    def add(self, call: Tree) -> str:
+        """Add the partials of an aggregate, and return the expression that makes its value of them."""
+        function = function_of(call)
+        argument = next(map(print_expression, arguments_of(call)), "1")
+        condition = print_expression(call["filter"]) if call["filter"] else None
+        value = f"CASE WHEN {condition} THEN {argument} END" if condition else argument
+        if function in ("min", "max"):
+            extreme = self._add_extreme(function, value, self._builder.types[argument])
+            self._partials[extreme] = Partial(function, argument, condition)
+            return extreme
+        count = self._rows
+        if value != "1" and value not in self._node.traits.not_null:
+            count = self._add_partial("BIGINT", f"CASE WHEN {value} IS NULL THEN 0 ELSE {SIGN} END", "sum({})")
+            self._partials[count] = Partial("count", argument, condition)
+        if function in ("count", "count_star"):
+            return f"coalesce({count}, 0)"
+        total = self._add_sum(value)
+        self._partials[total] = Partial("sum", argument, condition)
+        return f"CASE WHEN {count} > 0 THEN {total if function == 'sum' else f'{total}::DOUBLE / {count}'} END"
+
+    def merge_partitions(self, formula: str) -> str:
+        """Return what `add` has returned as an aggregate over the partials of several partitions."""
+        return re.sub(r"__c\d+", lambda column: self._merged[column[0]], formula)
+
+    def build(self) -> Total:
+        """Return the node that keeps the partials."""
+        of_row = ", ".join(f"{value} AS {column}" for column, value in self._of_row.items())
+        parts = f"SELECT {self._groups}, {SIGN}, {of_row} FROM __input0 UNION ALL BY NAME FROM __input1"
+        select = {column: column for column in (SCOPE, POSITION, *self._key)} | self._merged
+        select[IS_STALE] = f"coalesce({_HAS_REMOVALS} AND ({' OR '.join(self._stale_conditions)}), false)"
+        if self._extremes:
+            # A join is several times as fast as window functions, which sort.
+            groups = (SCOPE, *self._key)
+            names = ", ".join(f"{column} AS {column}_group" for column in groups)
+            condition = " AND ".join(f"{column} IS NOT DISTINCT FROM {column}_group" for column in groups)
+            extremes = f"SELECT {names}, {', '.join(self._extremes)} FROM parts GROUP BY ALL"
+            parts = f"WITH parts AS ({parts}) FROM parts JOIN ({extremes}) ON {condition}"
+        return Total(
+            kind="total",
+            inputs=(self._node,),
+            columns=(*self._key, *self._merged),
+            traits=replace(self._node.traits, key=self._key, is_unique=True, is_changing=True),
+            select=select,
+            clauses=f"FROM ({parts}) AS parts GROUP BY {self._groups} HAVING sum(parts.{self._rows}) > 0",
+            accesses=(self._builder.choose_access(self._key),),
+            groups=self._key,
+            partials=self._partials,
+        )
+
+    def _add_partial(self, sql_type: str, of_row: str, merge: str) -> str:
+        of_row = f"CAST({of_row} AS {sql_type})"
+        for column, existing in self._of_row.items():
+            if existing == of_row and self._merged[column] == merge.format(column):
+                return column
+        column = self._builder.new_column(sql_type, "partial result")
+        self._of_row[column] = of_row
+        self._merged[column] = merge.format(column)
+        return column
+
+    def _add_sum(self, value: str) -> str:
+        sql_type = self._builder.describe([self._node], f"SELECT sum({value}) FROM __input0")[0][1]
+        term = f"CAST({value} AS {sql_type})"
+        total = self._add_partial(sql_type, f"CASE WHEN {SIGN} < 0 THEN -{term} ELSE {term} END", "sum({})")
+        if sql_type == "DOUBLE" and self._node.traits.is_changing:
+            magnitude = self._merged[self._add_partial("DOUBLE", "0", f"sum({{}} + abs({total}))")]
+            self._stale_conditions.append(
+                f"NOT isfinite(sum({total})) OR {magnitude} > {MOST_CANCELLATION} * abs(sum({total}))"
+            )
+        return total
+
+    def _add_extreme(self, function: str, value: str, sql_type: str) -> str:
+        extreme = self._add_partial(sql_type, value, f"{function}({{}})")
+        of_group = f"{function}({extreme}) AS {extreme}_extreme"
+        if self._node.traits.is_changing and of_group not in self._extremes:
+            # The group is only read again when the last row with the extreme value is removed.
+            self._extremes.append(of_group)
+            holders = self._add_partial("BIGINT", SIGN, f"sum({{}}) FILTER ({extreme} = {extreme}_extreme)")
+            self._stale_conditions.append(f"{self._merged[holders]} <= 0")
+        return extreme

@@ -1,0 +1,1 @@
+"""Reads the table of a view, for queries and SQL."""

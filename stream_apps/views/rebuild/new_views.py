@@ -1,0 +1,55 @@
+"""Refuse new views over shortened logs outside `fluvial apply`, which alone reads archives and records accepted losses."""
+
+import logging
+
+from fluvial.correct.rebuild import ChangeError
+from fluvial.correct.rebuild.compare import has_state
+from fluvial.correct.rebuild.deployed import Deployed, read_deployed
+from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import KafkaAdmin, partitions_of
+
+log = logging.getLogger(__name__)
+
+
+def check_new_views(settings: Settings, catalog: Catalog) -> None:
+    """Say early what a worker would refuse. Blocking.
+
+    Raises:
+        ChangeError: see `require_whole_logs`.
+    """
+    views = catalog.select_views(settings.worker.pipelines)
+    topics = {topic for view in views for topic in view.table_topics.values()}
+    try:
+        if not topics or not _has_shortened_log(settings, topics):
+            return
+        deployed = read_deployed(settings, topics)
+    except FluvialError as error:  # this user may not be allowed to read checkpoints
+        log.warning("it is left to the workers to check the input of new views: %s", error.message)
+        return
+    for view in views:
+        if not has_state(view, deployed):
+            require_whole_logs(view, deployed)
+
+
+def require_whole_logs(view: PlannedView, deployed: Deployed) -> None:
+    """Check that a view without a state can start at the first record of its tables.
+
+    Raises:
+        ChangeError: Kafka has deleted some.
+    """
+    for topic in view.table_topics.values():
+        if deleted_count := sum(deployed.log(topic).first_offsets):
+            raise ChangeError(
+                f"view {view.name} would be incomplete: it has no state, "
+                f"and Kafka has deleted {deleted_count:,} records of {topic}",
+                hint="run `fluvial apply` with an archive of them (--archive), or `fluvial apply --incomplete`",
+            )
+
+
+def _has_shortened_log(settings: Settings, topics: set[str]) -> bool:
+    admin = KafkaAdmin.connect(settings.kafka)
+    partition_counts = {topic: count for topic, count in admin.partition_counts().items() if topic in topics}
+    return any(admin.first_offsets(partitions_of(partition_counts)).values())

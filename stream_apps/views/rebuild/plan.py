@@ -1,0 +1,259 @@
+"""What `fluvial apply` does to views and their tables.
+
+A pipeline keeps the windows whose events are gone. Any row of a view may depend on any record, so a view is replaced as a whole.
+If records are gone, that needs the user's consent, also for a new view, and the rebuild records it.
+"""
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from fluvial.avro.sql_types import SQL_TABLE, SQL_TYPE
+from fluvial.correct.rebuild.changes import Change, PlanOptions, table_effects
+from fluvial.correct.rebuild.compare import describe_changes, has_state, view_changes
+from fluvial.correct.rebuild.copies import PlanSources
+from fluvial.correct.rebuild.rebuilds import RebuildPlanner
+from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.plan.digests import SELECT_OF
+from fluvial.provision.alterations import compare_table
+from fluvial.provision.retention import find_short_retentions
+from fluvial.provision.tables import table_spec
+from fluvial.provision.topics import required_retentions
+from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import AcceptedLoss, Rebuild
+
+_ALL_RECORDS = "an archive of the deleted records (--archive). `fluvial apply --incomplete` computes it without them"
+_LOST_RECORDS = (
+    "`fluvial apply --incomplete`. If the table has all its records again afterwards, --rebuild makes the view complete"
+)
+_KEYS_TOGETHER = (
+    "a new table into which you publish the records again, or a table of events whose key column allows null, "
+    "so that workers repartition it. --incomplete accepts the loss"
+)
+_NEEDS = {"deleted": _ALL_RECORDS, "lost": _LOST_RECORDS, "split": _KEYS_TOGETHER}
+_READABLE_RECORDS = (
+    "columns with which its existing records can be read: new ones must allow null, and types can only be widened. "
+    "For other changes, publish the records again into a new table"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Damage:
+    """The topics that have lost their records, those that have got more partitions, and the generations of lost rows."""
+
+    emptied: Collection[str]
+    widened: Collection[str]
+    generations: Mapping[str, int]
+
+
+class ViewPlanner:
+    """Compares one view with what is deployed. Blocking; raises a `FluvialError` if a server does not answer."""
+
+    def __init__(self, view: PlannedView, sources: PlanSources, rebuilds: RebuildPlanner, options: PlanOptions) -> None:
+        self.view = view
+        self._sources = sources
+        self._deployed = sources.deployed
+        self._rebuilds = rebuilds
+        self._options = options
+        self._generation = sources.deployed.deployment.generation(view.name)
+        spec = table_spec(view, sources.catalog.schema_of(view.result_topic))
+        self._table = compare_table(sources.rows.session, sources.settings.cassandra.keyspace, spec, self._generation)
+        self._has_state = has_state(view, sources.deployed)
+        # Of rows that no checkpoint accounts for.
+        self._generation_of_rows = None if self._has_state else sources.rows.highest_generation(view.name)
+        self._is_new = not self._has_state and self._generation_of_rows is None
+
+    @property
+    def is_added(self) -> bool:
+        """Whether it is new, and there is anything to do for it."""
+        has_input = any(any(self._deployed.log(topic).end_offsets) for topic in self.view.table_topics.values())
+        return self._is_new and (self._table.is_missing or has_input)
+
+    @property
+    def uses_archive(self) -> bool:
+        """Whether computing it would begin with the archive."""
+        return any(reach.archive for reach in self._rebuilds.table_reaches(self.view).values())
+
+    def find_reasons(self) -> list[str]:
+        """Return why it must be rebuilt, apart from what has happened to its topics."""
+        name = self.view.name
+        reasons = view_changes(self.view, self._deployed)
+        if self._table.alters and not reasons:
+            reasons.append("its table differs")
+        if name in self._options.rebuild:
+            reasons.append("--rebuild names it")
+        if self._has_state:
+            if self._table.is_missing:
+                reasons.append("its table is missing")
+            if self._deployed.is_generation_raised:
+                reasons.append(f"worker.generation is raised to {self._sources.settings.worker.generation}")
+        elif name in self._deployed.deployment.rebuilds:
+            reasons.append("it is declared again")
+        elif not self._is_new:
+            reasons.append("its table has rows, but the workers have no state of it")
+        return reasons
+
+    def plan(self, reasons: Sequence[str], damage: Damage) -> tuple[Rebuild, Change]:
+        """Return its rebuild, and the description of that."""
+        name = self.view.name
+        generation = self._choose_generation(damage)
+        rebuild = self._rebuilds.plan_view(self.view, generation - self._sources.settings.worker.generation)
+        effects = [*table_effects(self._table), _describe_reading(rebuild)]
+        input_losses = [*self._find_gaps(damage), *self._find_splits(damage)]
+        earlier_losses = [loss for loss in self._find_earlier_losses() if loss not in input_losses]
+        losses = []
+        if name in self._options.rebuild and not self._options.incomplete:
+            # Only the user knows whether the records were published again.
+            losses += [f"the warning that it lacks {loss.description}" for loss in earlier_losses]
+        else:
+            input_losses += earlier_losses
+        needs = dict.fromkeys(_NEEDS[loss.kind] for loss in input_losses)
+        losses += [loss.description for loss in input_losses if loss.kind == "split"]
+        gaps = [loss.description for loss in input_losses if loss.kind != "split"]
+        if self._is_new:
+            effects += [f"lack {gap}" for gap in gaps]
+        else:
+            losses += [f"what follows from {gap}" for gap in gaps]
+            losses += [f"the values of column {column}" for column in self._table.dropped]
+        keeps_table = not (self._is_new or self._table.is_missing or self._table.replaced_because)
+        if keeps_table:
+            effects.append("delete the former rows in the end")
+            if not self._options.waits:
+                losses.append("correct rows until the next `fluvial apply`: with --no-wait, old and new ones are mixed")
+        elif self._table.replaced_because and not self._is_new:
+            losses.append("its rows for a while: the new table is incomplete until the workers have caught up")
+        change = Change(
+            name,
+            "add" if self._is_new else "rebuild",
+            generation,
+            () if self._is_new else tuple(reasons),
+            tuple(effects),
+            losses=tuple(losses),
+            needs=() if self._options.incomplete else tuple(needs),
+        )
+        if keeps_table and not input_losses:
+            input_losses = self._find_former_losses()
+        return replace(rebuild, is_held=keeps_table and self._options.waits, losses=tuple(input_losses)), change
+
+    def _choose_generation(self, damage: Damage) -> int:
+        """Return one above all of its rows and states. Workers may have begun a new view without a checkpoint."""
+        name = self.view.name
+        used = [damage.generations.get(name, 0), self._generation_of_rows or 0]
+        # A pipeline of this name may have left rows in the result topic.
+        used += [replay.generation for replay in self._sources.rows.replays(name)]
+        if not self._deployed.is_generation_raised:
+            used.append(self._generation)
+            used += [
+                self._sources.settings.worker.generation + state.raised_by for state in self._deployed.stored(name)
+            ]
+        return max(self._generation, max(used) + 1)
+
+    def _find_gaps(self, damage: Damage) -> Iterator[AcceptedLoss]:
+        reaches = self._rebuilds.table_reaches(self.view)
+        has_records = any(any(self._deployed.log(topic).end_offsets) for topic in reaches)
+        for topic, reach in reaches.items():
+            if topic in damage.emptied or (self._generation_of_rows is not None and not has_records):
+                yield AcceptedLoss(
+                    "lost", topic, f"the records that {topic} has lost, unless they were published again"
+                )
+            elif reach.cut is not None:
+                until = iso_from_ms(reach.cut.deleted_until)
+                records = f"records of {topic} that Kafka has deleted or is about to, with times until {until}"
+                if any(reach.first_offsets):
+                    yield AcceptedLoss("deleted", topic, f"up to {sum(reach.first_offsets):,} {records}")
+                else:  # the new copy of an external topic begins at offset 0
+                    yield AcceptedLoss("lost", topic, records)
+        yield from read_copier_gaps(self._sources.settings.kafka, [self.view])
+
+    def _find_splits(self, damage: Damage) -> Iterator[AcceptedLoss]:
+        for name, topic in self.view.table_topics.items():
+            if topic in damage.widened and self.view.needs_keys_together(name):
+                rows = (
+                    f"correct rows of the keys of {name} that move to other partitions: each partition computes its own"
+                )
+                yield AcceptedLoss("split", topic, rows)
+
+    def _find_earlier_losses(self) -> Iterator[AcceptedLoss]:
+        """Yield the losses of its tables that only the record of rebuilds still shows."""
+        rebuilds = self._deployed.deployment.rebuilds
+        own = rebuilds.get(self.view.name)
+        for name, topic in self.view.table_topics.items():
+            # A table that is new to this view has the losses that other views have accepted.
+            readers = [own] if own and any(table.topic == topic for table in own.tables) else list(rebuilds.values())
+            kinds = ("lost", "split") if self.view.needs_keys_together(name) else ("lost",)
+            losses = dict.fromkeys(loss for reader in readers for loss in reader.losses)
+            yield from (loss for loss in losses if loss.topic == topic and loss.kind in kinds)
+
+    def _find_former_losses(self) -> list[AcceptedLoss]:
+        """Return what its table lacks now, and so until the end of the rebuild."""
+        incomplete_views = find_incomplete_views(self._sources.settings, [self.view], self._deployed.manifests)
+        return [AcceptedLoss("former", "", lack) for view in incomplete_views for lack in view.lacks]
+
+
+def find_altered_tables(sources: PlanSources, options: PlanOptions) -> Iterator[Change]:
+    """Yield a change for each table whose schema is not the registered one. `CopyPlanner` compares the external ones."""
+    for table in sources.catalog.tables.values():
+        schema = sources.catalog.schema_of(table.topic)
+        subject = f"{table.topic}-value"
+        if table.source or SQL_TABLE not in schema or sources.registry.registered_id(subject, schema) is not None:
+            continue
+        if (comparison := sources.registry.compare_with_latest(subject, schema)) is None:
+            yield Change(table.name, "add", 0, effects=(f"create the topic {table.topic}",))
+            continue
+        registered, is_compatible = comparison
+        before = _describe_table(registered)
+        after = _describe_table(schema)
+        reasons = (
+            ["its options, or the order of its columns, have changed"]
+            if before == after
+            else describe_changes(before, after)
+        )
+        losses = []
+        if before["record key"] != after["record key"] and any(sources.deployed.log(table.topic).end_offsets):
+            views = sources.catalog.plans()[table.topic].keyed_views
+            losses = [
+                f"correct rows of {view.name}: the existing records are not in the partitions of the new key"
+                for view in views
+            ]
+        needs = [] if is_compatible else [_READABLE_RECORDS]
+        needs += [_KEYS_TOGETHER] if losses and not options.incomplete else []
+        effect = "register its new schema; gateways and other producers use it after a restart"
+        yield Change(table.name, "alter", 0, tuple(reasons), (effect,), losses=tuple(losses), needs=tuple(needs))
+
+
+def plan_retentions(sources: PlanSources) -> Iterator[Change]:
+    """Yield a change for each topic from which Kafka would delete what views need."""
+    kafka = sources.settings.kafka
+    retentions = required_retentions(sources.catalog, kafka, sources.settings.worker.group)
+    for short in find_short_retentions(KafkaAdmin.connect(kafka), retentions):
+        yield Change(short.topic, "configure", 0, (f"{short.problem}, so {short.risk}",), (f"set {short.assignments}",))
+
+
+def find_abandoned_topics(sources: PlanSources, changed: Collection[str]) -> list[str]:
+    """Return the topics that some views have read and nothing reads now. No worker would replace their checkpoints."""
+    views = [name for name in changed if SELECT_OF + name in sources.deployed.description(name)]
+    topics = {state.topic for name in views for state in sources.deployed.stored(name)}
+    return sorted(topics - sources.catalog.plans().keys())
+
+
+def _describe_table(schema: Mapping[str, Any]) -> dict[str, str]:
+    rules = schema.get(SQL_TABLE, {})
+    not_null = rules.get("not_null", ())
+    return {"record key": f"({', '.join(rules.get('record_key', ()))})"} | {
+        f"column {field['name']}": field[SQL_TYPE] + (" NOT NULL" if field["name"] in not_null else "")
+        for field in schema["fields"]
+        if SQL_TYPE in field
+    }
+
+
+def _describe_reading(rebuild: Rebuild) -> str:
+    logs = [
+        f"{sum(table.end_offsets) - sum(table.first_offsets):,} records of {table.topic}"
+        if table.first_offsets
+        else table.topic
+        for table in rebuild.tables
+    ]
+    archive = f", beginning with the archive in {rebuild.archive}" if rebuild.archive else ""
+    return f"compute all rows, from {' and '.join(logs) or 'its constants'}{archive}"

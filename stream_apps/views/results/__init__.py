@@ -1,0 +1,1 @@
+"""The rows of a view in its result topic and in Cassandra."""

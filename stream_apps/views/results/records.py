@@ -1,0 +1,100 @@
+"""Turns the changes of a view into the upserts and deletions of its result topic."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.avro.encoder import Encoder
+from fluvial.columnar.columns import longs, values_of
+from fluvial.columnar.keys import record_keys
+from fluvial.columnar.records import I64, Mask, Spans, take_columns
+from fluvial.stream_apps.operators.protocol import TopicColumns, ViewChanges
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import ROW_ID, SHARD, ViewLayout
+from fluvial.stream_apps.views.results.rows import cells_to_fields, fields_to_cells, store_rows
+from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_left_out_row
+
+# Below the limit of result topics, and the least `kafka.max_request_bytes`.
+MAX_RECORD_BYTES = 990_000
+# A deletion notes its empty lists as null, so it can be a little larger than its row.
+MAX_DELETION_BYTES = 999_000
+
+
+def encode_changes(
+    changes: ViewChanges, encoder: Encoder, source_topic: str, failures: list[DeadLetter]
+) -> tuple[Spans, Spans, Mask]:
+    """Return the keys and values of records, and which are deletions.
+
+    A row that Kafka would reject must not stop all others. It is reported in ``failures``, and its former version is deleted.
+    """
+    records, is_deletion = changes_to_records(changes)
+    values = encoder.encode(records.columns)
+    fits = records.keys.length + values.length <= np.where(is_deletion, MAX_DELETION_BYTES, MAX_RECORD_BYTES)
+    if fits.all():
+        return records.keys, values, is_deletion
+    too_large = np.flatnonzero(~fits & ~is_deletion)
+    if not len(too_large):
+        return records.keys.take(fits), values.take(fits), is_deletion[fits]
+    failures.extend(_report_too_large(changes, records, too_large, source_topic))
+    rows = changes.rows
+    is_left_out = (rows[SIGN].to_numpy() > 0) & np.isin(rows[ID], values_of(records.columns, ROW_ID)[too_large])
+    return encode_changes(replace(changes, rows=rows.filter(pa.array(~is_left_out))), encoder, source_topic, failures)
+
+
+def _report_too_large(changes: ViewChanges, records: TopicColumns, rows: I64, topic: str) -> Iterator[DeadLetter]:
+    layout = changes.view.layout
+    cells = fields_to_cells(layout, take_columns(records.columns, rows))
+    reason = f"the row has more than {MAX_RECORD_BYTES:,} bytes"
+    record = (topic, changes.partition, changes.offset, changes.time_ms)
+    for key in cells.select([*layout.key, *layout.clustering]).to_pylist():
+        yield report_left_out_row(layout.name, ROW_TOO_LARGE, reason, {name: str(key[name]) for name in key}, record)
+
+
+def changes_to_records(changes: ViewChanges) -> tuple[TopicColumns, Mask]:
+    """Return the records of some changes, and which of them are deletions. Those have only the primary key.
+
+    An update that keeps its primary key is just an upsert: a deletion would win, because both have the same version.
+    """
+    layout = changes.view.layout
+    rows = changes.rows
+    is_removal = rows[SIGN].to_numpy() < 0
+    if is_removal.any():
+        additions = pa.array(np.arange(len(rows)), mask=is_removal)
+        primary_key = (ID, *layout.key, layout.time)
+        rows = pa.table(
+            {name: rows[name] if name in primary_key else rows[name].take(additions) for name in rows.schema.names}
+        )
+    cells = store_rows(layout, rows, rows[ID].to_numpy(), changes.partition)
+    is_needed = ~_find_overwritten(layout, cells, is_removal)
+    if not is_needed.all():
+        cells = cells.filter(pa.array(is_needed))
+    return cells_to_records(changes.view, cells, changes.generation, changes.offset), is_removal[is_needed]
+
+
+def cells_to_records(view: PlannedView, cells: pa.Table, generation: int, offset: int) -> TopicColumns:
+    """Return the records for rows of a view's table, all with the same version."""
+    layout = view.layout
+    fields = cells_to_fields(layout, cells)
+    fields["generation"] = longs(np.full(len(cells), generation))
+    fields["source_offset"] = longs(np.full(len(cells), offset))
+    keys = record_keys(fields, [SHARD] if layout.shards else [layout.fields[name] for name in layout.key])
+    return TopicColumns(view.result_topic, keys, fields)
+
+
+def _find_overwritten(layout: ViewLayout, cells: pa.Table, is_removal: Mask) -> Mask:
+    """Return which rows are removals whose primary key is also added."""
+    if not is_removal.any():
+        return is_removal
+    ids = cells[ROW_ID].to_numpy()
+    _, among_removals, among_additions = np.intersect1d(ids[is_removal], ids[~is_removal], return_indices=True)
+    old = np.flatnonzero(is_removal)[among_removals]
+    new = np.flatnonzero(~is_removal)[among_additions]
+    is_overwritten = np.zeros(len(ids), np.bool_)
+    is_overwritten[old] = True
+    for name in filter(None, (*layout.key, layout.time) if len(old) else ()):
+        is_overwritten[old] &= pc.equal(cells[name].take(old), cells[name].take(new)).to_numpy()
+    return is_overwritten

@@ -1,0 +1,275 @@
+"""Converts the rows of a view between three forms, column by column. See `view_layout`.
+
+    values ─ store_rows ─▶ cells ─ cells_to_fields ─▶ fields
+    values ◀─ restore_rows ─ cells ◀─ fields_to_cells ─ fields
+
+*Values* are what DuckDB returns, in their `carrier_type`. *Cells* are the columns of the Cassandra table, in the `arrow_type` of
+their CQL types. *Fields* are the columns of the result topic's records.
+"""
+
+import json
+import threading
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.columnar.arrow import KeyTextError, arrow_type
+from fluvial.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
+from fluvial.columnar.columns import doubles, longs
+from fluvial.columnar.records import I64, Column, DoubleLists, Spans, StringLists
+from fluvial.stream_apps.views.results.layout import (
+    ALL_EXACT,
+    EXACT,
+    FIRST_MS,
+    LAST_MS,
+    PARTITION,
+    ROW_ID,
+    SHARD,
+    ViewLayout,
+    carrier_type,
+)
+
+# A longer key is stored as its beginning and a digest: Cassandra allows 64 KiB for all parts together.
+MAX_KEY_BYTES = 1024
+# What stands for null in the primary key. It may equal a real value, because the id tells the rows apart.
+_NULL_KEYS = {
+    "text": "'(null)'",
+    "boolean": "false",
+    "date": "DATE '0001-01-01'",
+    "timestamp": str(FIRST_MS),
+    **{
+        name: f"({-(1 << bits)})::BIGINT"
+        for name, bits in (("tinyint", 7), ("smallint", 15), ("int", 31), ("bigint", 63))
+    },
+}
+_PLAIN_TYPES = ("BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "FLOAT", "DOUBLE")
+_DAY_MS = 86_400_000
+_threads = threading.local()
+
+
+@dataclass(frozen=True, slots=True)
+class _Conversion:
+    """The SQL for one column. Its expressions read ``{0}``.
+
+    Attributes:
+        plain_type: a type that has all of its values.
+        to_cell: computes the cell from a value of that type.
+        from_cell: computes the value that a cell stands for.
+    """
+
+    plain_type: str
+    to_cell: str = "{0}"
+    from_cell: str = "{0}"
+
+    @property
+    def is_exact(self) -> bool:
+        return self.to_cell == "{0}"
+
+
+def _find_conversion(layout: ViewLayout, name: str) -> _Conversion:
+    cql_type = layout.cql_types[name]
+    plain_type = "VARCHAR" if arrow_type(cql_type) == pa.string() else dict(layout.columns)[name]
+    to_cell = from_cell = "{0}"
+    if cql_type == "timestamp":
+        floor_ms = "(epoch_us({0}) - (epoch_us({0}) % 1000 + 1000) % 1000) // 1000"
+        to_cell = _limit_years(floor_ms, str(FIRST_MS), str(LAST_MS))
+        from_cell = "epoch_ms({0})" if plain_type == "TIMESTAMP" else "make_timestamptz({0} * 1000)"
+    elif cql_type == "date":
+        to_cell = _limit_years("{0}", "DATE '0001-01-01'", "DATE '9999-12-31'")
+    elif cql_type.startswith("frozen<list"):
+        to_cell = "coalesce(list_filter({0}, lambda item: item IS NOT NULL), [])"
+    elif cql_type == "text" and name in layout.key:
+        # Cassandra accepts an empty text only as one of several parts.
+        empty = "WHEN {0} = '' THEN '(empty)'" if len(layout.partition_key) == 1 else ""
+        to_cell = (
+            f"CASE {empty} WHEN strlen({{0}}) > {MAX_KEY_BYTES} THEN left({{0}}, 200) || md5({{0}}) ELSE {{0}} END"
+        )
+    if name in (*layout.key, layout.time):
+        to_cell = f"coalesce({to_cell}, {_NULL_KEYS[cql_type]})"
+    return _Conversion(plain_type, to_cell, from_cell)
+
+
+def _limit_years(cell: str, first: str, last: str) -> str:
+    return f"CASE WHEN {{0}} < '0001-01-01' THEN {first} WHEN {{0}} >= '10000-01-01' THEN {last} ELSE {cell} END"
+
+
+def store_rows(layout: ViewLayout, values: pa.Table, ids: I64, partition: int) -> pa.Table:
+    """Return all cells of rows that a Kafka partition has computed."""
+    cells = _store_columns(layout, values.select([name for name, _ in layout.columns]))
+    if layout.time and layout.bucket_column:
+        starts = cells[layout.time].to_numpy().astype("datetime64[D]" if layout.bucket == "day" else "datetime64[M]")
+        cells[layout.bucket_column] = pa.array(starts.astype("datetime64[D]"))
+    if layout.shards:
+        # Fibonacci hashing, because the ids of events are not random.
+        hashes = (ids.view(np.uint64) * np.uint64(0x9E3779B97F4A7C15)) >> np.uint64(33)
+        cells[SHARD] = hashes.astype(np.int32) % layout.shards
+    cells[PARTITION] = np.full(len(ids), partition, np.int32)
+    cells[ROW_ID] = ids
+    return pa.table(cells).select(list(layout.cql_types))
+
+
+def store_keys(layout: ViewLayout, keys: pa.Table) -> pa.Table:
+    """Return the cells of some key columns, given as values or as their texts. Other keys can have the same cells.
+
+    Raises:
+        KeyTextError: a text is no value of its column.
+    """
+    try:
+        return pa.table(_store_columns(layout, keys)).drop_columns(EXACT)
+    except (duckdb.ConversionException, duckdb.InvalidInputException) as error:
+        reason = str(error).splitlines()[0].partition(" when casting from")[0]
+        raise KeyTextError(f"{', '.join(keys.schema.names)}: {reason}", hint="correct the key") from None
+
+
+def _store_columns(layout: ViewLayout, values: pa.Table) -> dict[str, Any]:
+    cells = {name: _store_plain_values(layout, name, values[name]) for name in values.schema.names}
+    if names := [name for name, column in cells.items() if column is None]:
+        converted = _run(_write_store_query(layout, tuple(names)), values.select(names).columns)
+        cells |= zip([*names, EXACT], converted, strict=True)
+    else:
+        cells[EXACT] = pa.repeat(ALL_EXACT, len(values))
+    return {name: _as_cells(column, layout.cql_types[name]) for name, column in cells.items()}
+
+
+def _store_plain_values(layout: ViewLayout, name: str, values: pa.ChunkedArray) -> pa.ChunkedArray | None:
+    """Return the cells of a column if each has exactly its value, as most do; None if DuckDB must convert them."""
+    sql_type = dict(layout.columns)[name]
+    cql_type = layout.cql_types[name]
+    if values.null_count and name in (*layout.key, layout.time):
+        return None
+    if sql_type == "VARCHAR" and values.type == pa.large_string():
+        return values if name not in layout.key or _are_between(pc.binary_length(values), 1, MAX_KEY_BYTES) else None
+    if cql_type == "timestamp" and pa.types.is_timestamp(values.type) and values.type.unit == "us":
+        micros = values.cast(pa.int64())
+        millis = pc.divide(micros, 1000)
+        return millis if _are_between(millis, FIRST_MS, LAST_MS) and pc.multiply(millis, 1000).equals(micros) else None
+    if cql_type in ("decimal", "varint") and pa.types.is_decimal(values.type):
+        # Arrow prints smaller fractions with an exponent, and DuckDB leaves out the zero of a type without whole digits.
+        return values if values.type.scale <= min(6, values.type.precision - 1) else None
+    if values.type != arrow_type(cql_type):
+        return None
+    if cql_type == "date":
+        return values if _are_between(values.cast(pa.int32()), FIRST_MS // _DAY_MS, LAST_MS // _DAY_MS) else None
+    return values if sql_type in _PLAIN_TYPES and cql_type != "text" else None
+
+
+def _are_between(numbers: pa.ChunkedArray, least: int, greatest: int) -> bool:
+    return all(bound is None or least <= bound <= greatest for bound in pc.min_max(numbers).as_py().values())
+
+
+@cache
+def _write_store_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
+    types = dict(layout.columns)
+    values = []
+    cells = []
+    members = ["NULL"]
+    for number, name in enumerate(names):
+        conversion = _find_conversion(layout, name)
+        value = f"value{number}"
+        values.append(f"c{number}::{carrier_type(types[name])}::{conversion.plain_type} AS {value}")
+        cells.append(f"{conversion.to_cell.format(value)} AS cell{number}")
+        if not conversion.is_exact:
+            member = f"{_quote(json.dumps(name) + ':')} || coalesce(to_json({value}::VARCHAR)::VARCHAR, 'null')"
+            approximation = conversion.from_cell.format(f"cell{number}")
+            members.append(f"CASE WHEN {approximation} IS DISTINCT FROM {value} THEN {member} END")
+    exact = f"'{{' || concat_ws(',', {', '.join(members)}) || '}}'"
+    return f"FROM (FROM input SELECT {', '.join(values)}) SELECT {', '.join(cells)}, {exact}"
+
+
+def restore_rows(layout: ViewLayout, cells: pa.Table) -> pa.Table:
+    """Return the exact values of those columns of the view that ``cells`` has, in the view's order. It must have `EXACT`."""
+    names = tuple(name for name, _ in layout.columns if name in cells.schema.names)
+    if not names:
+        return cells.select([])
+    columns = [cells[name].cast(pa.int64()) if layout.cql_types[name] == "timestamp" else cells[name] for name in names]
+    return pa.table(_run(_write_restore_query(layout, names), [*columns, cells[EXACT]]), names=list(names))
+
+
+@cache
+def _write_restore_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
+    types = dict(layout.columns)
+    values = []
+    for number, name in enumerate(names):
+        conversion = _find_conversion(layout, name)
+        value = conversion.from_cell.format(f"c{number}")
+        if not conversion.is_exact:
+            exact = f"exact[{_quote(name)}]::{conversion.plain_type}"
+            value = f"CASE WHEN map_contains(exact, {_quote(name)}) THEN {exact} ELSE {value} END"
+        values.append(f"({value})::{carrier_type(types[name])}")
+    members = f"nullif(c{len(names)}, '{ALL_EXACT}')::JSON::MAP(VARCHAR, VARCHAR) AS exact"
+    return f"FROM (FROM input SELECT *, {members}) SELECT {', '.join(values)}"
+
+
+def cells_to_fields(layout: ViewLayout, cells: pa.Table) -> dict[str, Column]:
+    """Return the fields of some columns of the table."""
+    return {layout.fields[name]: _as_field(cells[name]) for name in cells.schema.names}
+
+
+def _as_field(column: pa.ChunkedArray) -> Column:
+    cells = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+    kind = cells.type
+    if kind in (pa.string(), pa.binary()):
+        return spans_from_arrow(cells)
+    if pa.types.is_list(kind):
+        offsets = np.append(0, np.cumsum(cells.value_lengths().fill_null(0).to_numpy(), dtype=np.int64))
+        if kind.value_type == pa.float64():
+            return DoubleLists(offsets, cells.flatten().to_numpy().copy())
+        return StringLists(offsets, spans_from_arrow(cells.flatten()))
+    is_valid = cells.is_valid().to_numpy(zero_copy_only=False) if cells.null_count else np.ones(len(cells), np.bool_)
+    if pa.types.is_floating(kind):
+        return doubles(cells.to_numpy(zero_copy_only=False), is_valid)
+    return longs(cells.cast(pa.int32() if kind == pa.date32() else pa.int64()).fill_null(0).to_numpy(), is_valid)
+
+
+def fields_to_cells(layout: ViewLayout, fields: Mapping[str, Column] | pa.Table) -> pa.Table:
+    """Return the cells of decoded or archived records, as far as they have the fields."""
+    if isinstance(fields, pa.Table):
+        arrays = dict(zip(fields.schema.names, fields.columns, strict=True))
+    else:
+        arrays = {
+            field: spans_to_arrow(column, pa.large_binary()) if isinstance(column, Spans) else column_to_arrow(column)
+            for field, column in fields.items()
+        }
+    present = {name: arrays[field] for name, field in layout.fields.items() if field in arrays}
+    return pa.table({name: _as_cells(array, layout.cql_types[name]) for name, array in present.items()})
+
+
+def _as_cells(array: Any, cql_type: str) -> Any:
+    return (array.cast(pa.int32()) if cql_type == "date" else array).cast(arrow_type(cql_type))
+
+
+def print_values(values: Any) -> pa.Array:
+    """Return a column of any type as DuckDB prints it."""
+    return _run("SELECT c0::VARCHAR FROM input", [values])[0].cast(pa.string()).combine_chunks()
+
+
+def _quote(text: str) -> str:
+    return "'" + text.replace("'", "''") + "'"
+
+
+def _run(query: str, columns: Sequence[Any]) -> list[pa.ChunkedArray]:
+    """Return the result of a query over ``input``, whose columns are ``c0``, ``c1`` and so on."""
+    if not hasattr(_threads, "cursor"):
+        _threads.cursor = _open_database().cursor()
+    _threads.cursor.register("input", pa.table({f"c{number}": column for number, column in enumerate(columns)}))
+    try:
+        return list(_threads.cursor.sql(query).to_arrow_table().columns)
+    finally:
+        _threads.cursor.unregister("input")
+
+
+@cache
+def _open_database() -> Any:
+    # The types in the queries can come from the comment of a table, so they must not reach files or the network.
+    database = duckdb.connect(config={"threads": 1, "enable_external_access": False})
+    database.execute(
+        """SET GLOBAL TimeZone = 'UTC'; SET GLOBAL Calendar = 'gregorian'; SET GLOBAL arrow_large_buffer_size = true;
+        SET lock_configuration = true"""
+    ).fetchall()
+    return database

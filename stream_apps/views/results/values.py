@@ -1,0 +1,63 @@
+"""The rows of a view as readers return them, and its keys as they are given. See `view_rows` for values and cells."""
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.columnar.arrow import KeyTextError, arrow_type
+from fluvial.stream_apps.views.results.layout import NULL_KEY, ROW, ViewLayout
+from fluvial.stream_apps.views.results.rows import restore_rows, store_keys
+
+
+@cache
+def value_schema(layout: ViewLayout) -> pa.Schema:
+    """Return the columns of a view in Arrow."""
+    cells = pa.schema({name: arrow_type(cql_type) for name, cql_type in layout.cql_types.items()})
+    return pa.schema({field.name: _narrow(field.type) for field in restore_rows(layout, cells.empty_table()).schema})
+
+
+def _narrow(kind: pa.DataType) -> pa.DataType:
+    """Return a type with offsets of 32 bits, as the tables of pipelines have them."""
+    if pa.types.is_large_list(kind):
+        return pa.list_(_narrow(kind.value_type))
+    return {pa.large_string(): pa.string(), pa.large_binary(): pa.binary()}.get(kind, kind)
+
+
+def read_values(layout: ViewLayout, cells: pa.Table, names: Sequence[str]) -> pa.RecordBatch:
+    """Return some columns of a view, at least one. `ROW` needs the cells of the key and the clustering columns."""
+    schema = value_schema(layout)
+    values = restore_rows(layout, cells)
+    arrays = [
+        _identify_rows(layout, cells) if name == ROW else values[name].cast(schema.field(name).type) for name in names
+    ]
+    return pa.record_batch([array.combine_chunks() for array in arrays], names=list(names))
+
+
+def _identify_rows(layout: ViewLayout, cells: pa.Table) -> pa.ChunkedArray:
+    parts = []
+    for name in (*layout.key, *layout.clustering):
+        column = cells[name].cast(pa.int64()) if layout.cql_types[name] == "timestamp" else cells[name]
+        parts.append(pc.replace_substring(pc.replace_substring(column.cast(pa.string()), "%", "%25"), ",", "%2C"))
+    return pc.binary_join_element_wise(*parts, ",")
+
+
+def key_cells(layout: ViewLayout, keys: Sequence[Sequence[Any]]) -> list[tuple[Any, ...]]:
+    """Return the cells of keys whose parts are texts, or cells already. A key without parts stays as it is.
+
+    Raises:
+        KeyTextError: a text is no value of its column.
+    """
+    if not any(keys):
+        return [()] * len(keys)
+    texts = {
+        name: [None if key[number] == NULL_KEY else str(key[number]) for key in keys]
+        for number, name in enumerate(layout.key)
+    }
+    try:
+        cells = store_keys(layout, pa.table(texts, pa.schema(dict.fromkeys(texts, pa.string()))))
+    except UnicodeEncodeError as error:
+        raise KeyTextError(f"{error.object!r} is not a valid key", hint="write it in UTF-8") from None
+    return list(zip(*cells.to_pydict().values(), strict=True))

@@ -1,0 +1,100 @@
+"""Runs statements over Arrow tables on one connection to DuckDB, under the limits of the memory meter."""
+
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import lru_cache, partial
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+
+from fluvial.stream_apps.views.plan.memory_meter import Limits, enforce_limits
+from fluvial.stream_apps.views.plan.metering import meter_query, meter_result
+from fluvial.stream_apps.views.storage.changes import measure_each_row
+
+# Parsing and binding take a third of the time of a small statement.
+CACHED_STATEMENTS = 512
+# Without a wider row in its input, the number of a statement's rows bounds the size of its result, unless it collects values.
+WIDE_ROW_BYTES = 512
+_COLLECTING = re.compile(r'\b(list|array_agg|string_agg|group_concat|listagg|histogram)"?\(')
+_VARIABLE_TYPE = re.compile(r"VARCHAR|JSON|BLOB|BIT|MAP|VARIANT|\[")
+
+
+class _Slot:
+    """A table that is registered once and gets other rows for each statement. Registering costs as much as a small query."""
+
+    def __init__(self, name: str, schema: pa.Schema) -> None:
+        self.name = name
+        self.empty = schema.empty_table()
+        self.rows = self.empty
+
+    def __arrow_c_schema__(self) -> Any:
+        return self.rows.schema.__arrow_c_schema__()
+
+    def __arrow_c_stream__(self, requested_schema: Any = None) -> Any:
+        return self.rows.__arrow_c_stream__()
+
+
+class Session:
+    """A connection with its bound statements, for one thread."""
+
+    def __init__(self, cursor: Any) -> None:
+        self._cursor = cursor
+        self._slots: dict[tuple[int, pa.Schema], _Slot] = {}
+        self._bind = lru_cache(CACHED_STATEMENTS)(partial(_bind, cursor))
+
+    def run(self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits) -> pa.Table:
+        """Like `Workspace.run`, but raise DuckDB's own errors."""
+        if limits.result_rows is not None:
+            # Rounded up, so that there are few different statements.
+            query = f"FROM ({query}) LIMIT {1 << limits.result_rows.bit_length()}"
+        slots = [self._find_slot(number, rows.schema) for number, rows in enumerate(inputs)]
+        tables = []
+        for number, (slot, rows) in enumerate(zip(slots, inputs, strict=True)):
+            slot.rows = rows
+            columns = ", ".join(f"{name}::{types[name]} AS {name}" for name in rows.schema.names)
+            tables.append(f"__input{number} AS (SELECT {columns} FROM {slot.name})")
+        statement = f"WITH {', '.join(tables)} {query}" if tables else query
+        try:
+            # Apart from the execution, so that it does not matter whether the statement is in the cache.
+            with enforce_limits(limits):
+                relation = self._bind(statement, ())
+                if _can_have_large_result(statement, inputs, limits):
+                    relation = self._bind(statement, _list_variable_columns(relation))
+            with enforce_limits(limits, sum(map(len, inputs))):
+                result = relation.to_arrow_table()
+        finally:
+            for slot in slots:
+                slot.rows = slot.empty
+        limits.check_result_rows(len(result))
+        return result
+
+    def _find_slot(self, number: int, schema: pa.Schema) -> _Slot:
+        slot = self._slots.get((number, schema))
+        if slot is None:
+            slot = self._slots[number, schema] = _Slot(f"__rows{len(self._slots)}", schema)
+            self._cursor.register(slot.name, slot)
+        return slot
+
+
+def _bind(cursor: Any, statement: str, measured_columns: tuple[str, ...]) -> Any:
+    # Metering renames unnamed columns, and nests expressions more deeply. That must not make a valid view lose its rows.
+    with suppress(duckdb.BinderException, duckdb.ParserException):
+        metered = meter_query(statement)
+        return cursor.sql(meter_result(metered, measured_columns) if measured_columns else metered)
+    return cursor.sql(statement)
+
+
+def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> bool:
+    if meter_query(statement) != statement:
+        return True
+    if limits.result_rows is None and not limits.is_per_vector:
+        return False
+    has_wide_row = any(measure_each_row(rows).max(initial=0) > WIDE_ROW_BYTES for rows in inputs)
+    return has_wide_row or bool(_COLLECTING.search(statement))
+
+
+def _list_variable_columns(relation: Any) -> tuple[str, ...]:
+    columns = zip(relation.columns, relation.types, strict=True)
+    return tuple(name for name, sql_type in columns if _VARIABLE_TYPE.search(str(sql_type)))

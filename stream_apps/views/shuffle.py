@@ -1,0 +1,93 @@
+"""Carries the changes of exchanges through a view's topic, exactly once.
+
+What a sender publishes is a function of its log, and its publisher leaves no gaps. So after a crash, or beside a worker that has
+lost the partition, records are only ever repeated. A record is new if it follows the last one of its sender.
+"""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64, EventColumns
+from fluvial.stream_apps.checkpoints.snapshots import State, part_of
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Exchange
+from fluvial.stream_apps.views.storage.hashing import hash_rows
+from fluvial.stream_apps.views.storage.segments import serialize_rows
+
+# Well below Kafka's limit for a record. A row may be larger than this.
+PIECE_BYTES = 512 << 10
+ROWS_PER_STREAM = 20_000
+
+
+@dataclass(frozen=True, slots=True)
+class Piece:
+    """The part of a record that `cut_pieces` decides; see `SHUFFLE_SCHEMA`."""
+
+    partition: int
+    rows: bytes
+    is_last: bool
+
+
+def cut_pieces(exchange: Exchange, changes: pa.Table, partitions: int) -> Iterator[Piece]:
+    """Yield the records for some changes. Without a key, all go to partition 0."""
+    targets = hash_rows(changes, exchange.key) % partitions
+    changes = changes.select([ID, SIGN, *exchange.columns]).combine_chunks()
+    # Workers with the same digest must send the same bytes, but may have numbered the columns differently.
+    changes = changes.rename_columns([""] * changes.num_columns)
+    for partition in np.flatnonzero(np.bincount(targets)).tolist():
+        numbers = np.flatnonzero(targets == partition)
+        for first in range(0, len(numbers), ROWS_PER_STREAM):
+            stream = serialize_rows(changes.take(numbers[first : first + ROWS_PER_STREAM]))
+            for begin in range(0, len(stream), PIECE_BYTES):
+                end = min(begin + PIECE_BYTES, len(stream))
+                yield Piece(partition, stream[begin:end].to_pybytes(), end == len(stream))
+
+
+class Receiver:
+    """Drops repeated records of one partition, and puts the pieces of the others together."""
+
+    def __init__(self) -> None:
+        # By exchange and sender: the offset and sequence of the last record, and the pieces of an incomplete stream.
+        self._newest: dict[tuple[int, int], tuple[int, int]] = {}
+        self._incomplete: dict[tuple[int, int], list[bytes]] = {}
+
+    def receive(self, records: EventColumns, rows: I64) -> tuple[list[tuple[int, pa.Buffer]], int]:
+        """Return the streams that some records complete, each with its exchange, and how many records were repeated."""
+        streams = []
+        repeated = 0
+        fields = [
+            records.longs(name).values[rows].tolist()
+            for name in ("node", "sender", "sender_offset", "sequence", "is_last")
+        ]
+        for row, node, sender, offset, sequence, is_last in zip(rows.tolist(), *fields, strict=True):
+            if (offset, sequence) <= self._newest.get((node, sender), (-1, -1)):
+                repeated += 1
+                continue
+            self._newest[node, sender] = (offset, sequence)
+            pieces = [*self._incomplete.pop((node, sender), []), records.spans("rows").bytes_at(row) or b""]
+            if is_last:
+                streams.append((node, pa.py_buffer(b"".join(pieces))))
+            else:
+                self._incomplete[node, sender] = pieces
+        return streams, repeated
+
+    def state(self) -> State:
+        """Return the state, for a checkpoint."""
+        newest = np.array([(*origin, *place) for origin, place in self._newest.items()], np.int64).reshape(-1, 4)
+        streams = {
+            f"incomplete.{node}.{sender}": np.frombuffer(b"".join(pieces), np.uint8)
+            for (node, sender), pieces in self._incomplete.items()
+        }
+        return {"newest": newest, **streams}
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self._newest = {
+            (node, sender): (offset, sequence) for node, sender, offset, sequence in arrays["newest"].tolist()
+        }
+        for name, stream in part_of("incomplete", arrays).items():
+            node, sender = map(int, name.split("."))
+            self._incomplete[node, sender] = [stream.tobytes()]

@@ -1,0 +1,119 @@
+"""Hashes and positions of Arrow values. Checkpoints and tables store them, so they must never change."""
+
+from collections.abc import Iterable
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.columnar.arrow_columns import spans_from_arrow
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.hashing import hash_spans
+from fluvial.columnar.records import I64, Spans
+from fluvial.stream_apps.views.plan.nodes import Access
+from fluvial.stream_apps.views.storage.kernels import mix_words
+
+# Positions are between −LAST and LAST, so that adding any distance fits an int64.
+LAST = 1 << 61
+_NULL_HASH = 0x2F6B7C1D5A3E9481
+_DAY_US = 86_400_000_000
+
+
+def mix(hashes: I64, values: I64 | int) -> I64:
+    """Return hashes that also cover further values."""
+    values = values if isinstance(values, np.ndarray) else np.full(len(hashes), values)
+    mixed: I64 = mix_words(*(read_only(np.ascontiguousarray(words, np.int64)) for words in (hashes, values)))
+    return mixed
+
+
+def hash_rows(rows: pa.Table, columns: Iterable[str], seed: int = 0) -> I64:
+    """Return a hash of each row's values in some columns; without columns, the seed. Null equals null."""
+    return _hash_columns(rows, columns, seed, zero=0.0)
+
+
+def hash_contents(rows: pa.Table, columns: Iterable[str]) -> I64:
+    """Like `hash_rows`, but for finding changed rows: −0.0 and 0.0 are the same key, but different values."""
+    return _hash_columns(rows, columns, 0, zero=-0.0)
+
+
+def _hash_columns(rows: pa.Table, columns: Iterable[str], seed: int, zero: float) -> I64:
+    hashes = np.full(len(rows), seed, np.int64)
+    for column in columns if len(rows) else ():
+        hashes = mix(hashes, _hash_values(as_array(rows[column]), seed, zero))
+    return hashes
+
+
+def positions_of(rows: pa.Table, access: Access) -> I64:
+    """Return numbers that never descend in the order of an access. Those of times are microseconds."""
+    if access.position is None:
+        return np.zeros(len(rows), np.int64)
+    values = as_array(rows[access.position])
+    if pa.types.is_date32(values.type):
+        positions = np.clip(_as_integers(values), -(LAST // _DAY_US), LAST // _DAY_US) * _DAY_US
+    elif pa.types.is_timestamp(values.type):
+        positions = _as_integers(values)
+    else:
+        if pa.types.is_decimal(values.type):  # through text, whose rounding keeps the order
+            values = values.cast(pa.string())
+        bits = _as_double_bits(values)
+        positions = np.where(bits < 0, bits ^ np.iinfo(np.int64).max, bits) >> 2
+    positions = np.clip(positions, 1 - LAST, LAST - 1) * (-1 if access.is_descending else 1)
+    return _with_nulls(values, positions, -LAST if access.has_nulls_first else LAST)
+
+
+def as_array(column: pa.ChunkedArray) -> pa.Array:
+    """Return a column in one piece, without a copy if it is."""
+    return column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+
+
+def _as_integers(values: pa.Array) -> I64:
+    width = values.type.byte_width
+    return np.frombuffer(values.buffers()[1] or b"", f"<i{width}", len(values), values.offset * width).astype(np.int64)
+
+
+def _as_double_bits(values: pa.Array, zero: float = 0.0) -> I64:
+    """Return the bits of numbers as doubles, with ``zero`` in the place of −0.0."""
+    # In SQL, −0.0 equals 0.0, and all NaN are equal and greater than infinity.
+    doubles = values.cast(pa.float64(), safe=False).to_numpy(zero_copy_only=False) + zero
+    return np.where(np.isnan(doubles), np.nan, doubles).view(np.int64)
+
+
+def _with_nulls(values: pa.Array, numbers: I64, of_null: int) -> I64:
+    return (
+        np.where(values.is_valid().to_numpy(zero_copy_only=False), numbers, of_null) if values.null_count else numbers
+    )
+
+
+def _hash_values(values: pa.Array, seed: int, zero: float) -> I64:
+    kind = values.type
+    if not len(values):
+        return np.zeros(0, np.int64)
+    if pa.types.is_struct(kind):
+        hashes = np.zeros(len(values), np.int64)
+        for member in values.flatten():
+            hashes = mix(hashes, _hash_values(member, seed, zero))
+    elif pa.types.is_map(kind):
+        hashes = _hash_lists(pa.ListArray.from_arrays(values.offsets, values.values), seed, zero)
+    elif pa.types.is_nested(kind):
+        hashes = _hash_lists(values, seed, zero)
+    elif pa.types.is_floating(kind):
+        hashes = _as_double_bits(values, zero)
+    elif pa.types.is_boolean(kind):
+        hashes = _as_integers(values.cast(pa.int8()))
+    elif kind in (pa.large_string(), pa.large_binary(), pa.string(), pa.binary()):
+        hashes = hash_spans(spans_from_arrow(values), seed).view(np.int64)
+    elif kind.byte_width <= 8:
+        hashes = _as_integers(values)
+    else:
+        starts = (values.offset + np.arange(len(values))) * kind.byte_width
+        spans = Spans(np.frombuffer(values.buffers()[1], np.uint8), starts, np.full(len(values), kind.byte_width))
+        hashes = hash_spans(spans, seed).view(np.int64)
+    return _with_nulls(values, hashes, _NULL_HASH)
+
+
+def _hash_lists(lists: pa.Array, seed: int, zero: float) -> I64:
+    lengths = pc.list_value_length(lists).fill_null(0).to_numpy().astype(np.int64)
+    ends = np.cumsum(lengths)
+    places = np.arange(ends[-1]) - np.repeat(ends - lengths, lengths)
+    sums = np.append(0, np.cumsum(mix(places, _hash_values(lists.flatten(), seed, zero))))
+    return mix(lengths, sums[ends] - sums[ends - lengths])

@@ -1,0 +1,34 @@
+"""A compiled hash table of pairs of integers, such as the hash of a key and a time."""
+
+import numpy as np
+
+from fluvial.columnar.columns import read_only
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.views.storage.kernels import distribute_rows, find_pairs, insert_pairs
+
+ABSENT = -1
+
+
+class PairIndex:
+    """Numbers the distinct pairs in the order in which they first occur.
+
+    Attributes:
+        numbers: that of each row's pair.
+        first_rows: the first row of each number.
+    """
+
+    def __init__(self, hashes: I64, times: I64) -> None:
+        self._pairs = (read_only(hashes), read_only(times))
+        self._slots = np.full(2 << len(hashes).bit_length(), ABSENT, np.int32)
+        self.numbers: I64 = np.empty(len(hashes), np.int64)
+        self.first_rows: I64 = insert_pairs(self._slots, *self._pairs, self.numbers)
+
+    def find(self, hashes: I64, times: I64) -> I64:
+        """Return the first row with each of some pairs, or `ABSENT`."""
+        rows: I64 = find_pairs(self._slots, *self._pairs, read_only(hashes), read_only(times))
+        return rows
+
+    def group_rows(self) -> tuple[I64, I64]:
+        """Return the rows by their numbers, equal ones in their order; and where each number begins there, and the last ends."""
+        bounds = np.append(0, np.cumsum(np.bincount(self.numbers)))
+        return distribute_rows(self.numbers, bounds.copy()), bounds

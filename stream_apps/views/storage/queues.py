@@ -1,0 +1,63 @@
+"""Changes that a node has received, but not applied yet."""
+
+from collections import deque
+
+import pyarrow as pa
+
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.nodes import portions
+from fluvial.stream_apps.views.storage.changes import measure_rows
+from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.workspace import Workspace
+
+
+class ChangeQueue:
+    """Batches with the columns ``names``, the oldest first. Most are taken at once; `spill` makes segments of the others."""
+
+    def __init__(self, workspace: Workspace, names: list[str]) -> None:
+        self._workspace = workspace
+        self._names = names
+        self._batches = deque[pa.Table | Segment]()
+
+    def __len__(self) -> int:
+        return len(self._batches)
+
+    def append(self, changes: pa.Table | None) -> None:
+        """Add the newest batch, unless it is empty."""
+        if changes is not None and len(changes):
+            self._batches.append(changes.select(self._names))
+
+    def put_back(self, changes: pa.Table) -> None:
+        """Add what remains of the batches that were taken last."""
+        self._batches.appendleft(changes.select(self._names))
+
+    def peek(self) -> pa.Table:
+        """Return the oldest batch."""
+        batch = self._batches[0]
+        return batch.open(self._names) if isinstance(batch, Segment) else batch
+
+    def take(self) -> pa.Table:
+        """Remove the oldest batches, about a portion of them, and return their changes in order."""
+        batches = []
+        size = 0
+        while self._batches and 2 * size < portions.BYTES_PER_REFRESH:
+            batches.append(self.peek())
+            self._batches.popleft()
+            size += measure_rows(batches[-1])
+        return pa.concat_tables(batches)
+
+    def spill(self) -> None:
+        """Subject the batches to the limits of memory and disk. Call it at the end of each refresh."""
+        self._batches = deque(
+            batch if isinstance(batch, Segment) else Segment(self._workspace, serialize_rows(batch), is_brief=True)
+            for batch in self._batches
+        )
+
+    def state(self) -> State:
+        """Return the segments, for a checkpoint."""
+        return {str(number): batch.state() for number, batch in enumerate(self._batches)}
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        self._batches = deque(Segment.of_state(self._workspace, arrays[name]) for name in sorted(arrays, key=int))

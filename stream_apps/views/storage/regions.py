@@ -1,0 +1,86 @@
+"""Regions: parts of scopes, as ranges of positions."""
+
+from dataclasses import dataclass
+
+import numpy as np
+
+from fluvial.columnar.records import I64, Mask
+from fluvial.stream_apps.views.storage.changes import starts_of
+from fluvial.stream_apps.views.storage.kernels import Keys, search_keys, sort_keys
+from fluvial.stream_apps.views.storage.pairs import PairIndex
+
+
+def first_keys(scopes: I64, positions: I64) -> Keys:
+    """Return the keys that precede all rows at some positions."""
+    return scopes, positions, np.full(len(scopes), np.iinfo(np.int64).min)
+
+
+@dataclass(frozen=True, slots=True)
+class Regions:
+    """Region i has the rows of ``scopes[i]`` from the position ``firsts[i]`` through ``lasts[i]``."""
+
+    scopes: I64
+    firsts: I64
+    lasts: I64
+
+    @classmethod
+    def of_sorted(cls, keys: Keys) -> "Regions":
+        """Return the distinct positions of sorted keys."""
+        scopes, positions, _ = keys
+        return cls(scopes, positions, positions)[starts_of(scopes, positions)]
+
+    @classmethod
+    def of_rows(cls, scopes: I64, positions: I64) -> "Regions":
+        """Return the distinct positions of rows in any order, `merged`."""
+        rows = PairIndex(scopes, positions).first_rows
+        return cls(scopes, positions, positions)[rows[sort_keys((scopes[rows], positions[rows], rows))]]
+
+    def __len__(self) -> int:
+        return len(self.scopes)
+
+    def __getitem__(self, chosen: slice | I64 | Mask) -> "Regions":
+        return Regions(self.scopes[chosen], self.firsts[chosen], self.lasts[chosen])
+
+    def __or__(self, other: "Regions") -> "Regions":
+        return Regions(*np.concatenate([self.as_array(), other.as_array()], axis=1)).merged()
+
+    def as_array(self) -> I64:
+        """Return a copy as int64[3, regions]."""
+        return np.stack([self.scopes, self.firsts, self.lasts])
+
+    def merged(self) -> "Regions":
+        """Return the same rows as ascending regions that do not overlap: 1…5, 9…9, 3…7 becomes 1…7, 9…9."""
+        if (self.scopes[1:] > self.scopes[:-1]).all():
+            return self
+        order = sort_keys((self.scopes, self.firsts, self.firsts))
+        scopes = self.scopes[order]
+        firsts = self.firsts[order]
+        # Where the n-th end is before the next start, n regions have begun and all of them have ended.
+        lasts = self.lasts[sort_keys((self.scopes, self.lasts, self.lasts))]
+        is_start = starts_of(scopes)
+        is_start[1:] |= firsts[1:] > lasts[:-1]
+        return Regions(scopes[is_start], firsts[is_start], lasts[np.roll(is_start, -1)])
+
+    def without_overlaps(self) -> "Regions":
+        """Let each of ascending regions begin after the one before it, so that rows which several of them have count once."""
+        firsts = self.firsts.copy()
+        follows = 1 + np.flatnonzero(self.scopes[1:] == self.scopes[:-1])
+        firsts[follows] = np.maximum(firsts[follows], self.lasts[follows - 1] + 1)
+        return Regions(self.scopes, firsts, self.lasts)
+
+    def locate(self, keys: Keys) -> tuple[I64, I64]:
+        """Return where each region begins and ends among sorted keys."""
+        return search_keys(keys, first_keys(self.scopes, self.firsts)), search_keys(
+            keys, first_keys(self.scopes, self.lasts + 1)
+        )
+
+    def contain(self, scopes: I64, positions: I64) -> Mask:
+        """Return which rows are inside. The regions must be `merged`, and not empty."""
+        candidates = search_keys((self.scopes, self.firsts, self.firsts), first_keys(scopes, positions + 1)) - 1
+        is_inside: Mask = (
+            (candidates >= 0) & (self.scopes[candidates] == scopes) & (self.lasts[candidates] >= positions)
+        )
+        return is_inside
+
+
+NO_REGIONS = Regions(*np.zeros((3, 0), np.int64))

@@ -1,0 +1,278 @@
+"""Rows on disk in the order of scope, position and id: a log-structured merge tree of Arrow segments.
+
+Each write is a sorted *run* of changes. A read finds its regions in every run by binary search, and consolidates what it finds.
+Runs of similar size are merged, so their number grows with the logarithm of the rows. If positions are times, large runs are
+left as they are instead: most reads skip them by their range of positions.
+"""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.columnar.records import I64
+from fluvial.stream_apps.checkpoints.snapshots import State
+from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.changes import ADDED, consolidate, keys_of, measure_rows, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.runs import Key, KeyRange, Page, Run, divide_keys, find_slots, merge_range
+from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.workspace import Workspace
+
+# Every stored row begins with these.
+KEY_COLUMNS = (SCOPE, POSITION, ID, SIGN)
+SEGMENT_BYTES = 8 << 20
+# A run is merged with the newer ones when these have so many times its rows, or when all are small.
+MERGE_FACTOR = 3
+SMALL_ROWS = 1_000
+LARGE_BYTES = 1 << 20
+# A run of this size is left as it is if positions are times, unless a tenth of it are removals.
+SEALED_ROWS = 32_000
+# All runs are merged when this share of their rows are removals.
+MOST_REMOVED_SHARE = 0.3
+# One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
+MERGE_STEP_BYTES = 128 << 20
+_LEAST_ID = -(1 << 63)
+
+
+@dataclass(frozen=True, slots=True)
+class MergePolicy:
+    """Weighs copying runs against searching more of them.
+
+    Attributes:
+        large_merge_factor: replaces `MERGE_FACTOR` for runs of `LARGE_BYTES`.
+        sealed_scale: multiplies `SEALED_ROWS`.
+        sealed_bytes: a run of this size is sealed too.
+    """
+
+    large_merge_factor: int = MERGE_FACTOR
+    sealed_scale: int = 1
+    sealed_bytes: float = np.inf
+
+
+_BALANCED = MergePolicy()
+# Whole events are expensive to copy.
+WIDE_ROWS = MergePolicy(large_merge_factor=24)
+# All groups of a long window have one position, so each change would search all of its sealed runs.
+FREQUENT_LOOKUPS = MergePolicy(sealed_scale=16)
+
+
+@dataclass(slots=True)
+class _Merge:
+    """Replaces the runs ``first`` to ``end`` − 1 after so many steps. Until then, reads and checkpoints use those."""
+
+    first: int
+    end: int
+    steps: int
+    remaining: list[KeyRange] | None = None
+    merged: list[Page] = field(default_factory=list)
+
+
+class Store:
+    """Not thread-safe. Which runs it has follows from the sequence of writes alone."""
+
+    def __init__(
+        self, workspace: Workspace, schema: pa.Schema, *, is_by_time: bool, policy: MergePolicy = _BALANCED
+    ) -> None:
+        self.schema = schema
+        self.empty = schema.empty_table()
+        self._workspace = workspace
+        self._is_by_time = is_by_time
+        self._policy = policy
+        self._runs: list[Run] = []
+        self._long_merge: _Merge | None = None
+
+    @property
+    def segments(self) -> list[Segment]:
+        """All segments. Safe to read during a write."""
+        return [page.segment for page in _pages_of(self._runs[:])]
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all segments."""
+        return sum(segment.size_bytes for segment in self.segments)
+
+    @property
+    def row_bytes(self) -> int:
+        """The mean size of a row."""
+        return sum(run.value_bytes for run in self._runs) // max(sum(run.rows for run in self._runs), 1)
+
+    def write(self, changes: pa.Table) -> pa.Table:
+        """Apply changes, and return them consolidated."""
+        changes = consolidate(changes.select(self.schema.names))
+        if len(changes):
+            self._runs.append(Run(self._cut(changes)))
+            self._merge_if_due()
+        return changes
+
+    def read(self, regions: Regions, columns: Sequence[str] | None = None) -> pa.Table:
+        """Return the rows in merged regions, in their order. ``columns`` include the keys and the sign."""
+        columns = columns or self.schema.names
+        parts = list(self.read_changes(regions, columns))
+        if not parts:
+            return self.empty.select(columns)
+        rows = parts[0] if len(parts) == 1 else consolidate(pa.concat_tables(parts))
+        return take_rows(rows, numbers_of(rows, SIGN) == ADDED)
+
+    def read_changes(self, regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
+        """Yield the stored changes in merged regions, of one segment at a time, the oldest first."""
+        for rows, _, begins, ends in self._search(regions):
+            counts = ends - begins
+            numbers = np.arange(counts.sum()) + np.repeat(ends - np.cumsum(counts), counts)
+            yield take_rows(rows.select(columns), numbers)
+
+    def count(self, regions: Regions) -> I64:
+        """Return how many stored changes a read of each region would take. The scopes must ascend."""
+        counts = np.zeros(len(regions), np.int64)
+        for _, numbers, begins, ends in self._search(regions):
+            counts[numbers] += ends - begins
+        return counts
+
+    def shorten(self, regions: Regions, changes: int, direction: int) -> Regions:
+        """Cut each region after about so many stored changes from its start (``direction`` 1) or its end (−1)."""
+        limits = (regions.lasts if direction > 0 else regions.firsts).copy()
+        for rows, numbers, begins, ends in self._search(regions):
+            is_long = ends - begins > changes
+            positions = keys_of(rows)[1][(begins + changes if direction > 0 else ends - 1 - changes)[is_long]]
+            nearest = np.minimum if direction > 0 else np.maximum
+            limits[numbers[is_long]] = nearest(limits[numbers[is_long]], positions)
+        return (
+            Regions(regions.scopes, regions.firsts, limits)
+            if direction > 0
+            else Regions(regions.scopes, limits, regions.lasts)
+        )
+
+    def scan(self, keys: KeyRange = (None, None)) -> Iterator[pa.Table]:
+        """Yield the rows in their order, in parts of about a segment. No output may depend on where these end."""
+        pages = [page for page in _pages_of(self._runs) if page.overlaps(keys)]
+        for part in divide_keys(pages, SEGMENT_BYTES, keys):
+            if len(rows := merge_range(pages, part, self.empty)):
+                yield rows
+
+    def read_in_parts(self, region: Regions, part_rows: int) -> Iterator[pa.Table]:
+        """Yield the rows of a single region, exactly so many at a time. The last part has the rest, and may be empty."""
+        [[scope], [first], [last]] = region.as_array().tolist()
+        rest = self.empty
+        for rows in self.scan(((scope, first, _LEAST_ID), (scope, last + 1, _LEAST_ID))):
+            rest = pa.concat_tables([rest, rows])
+            while len(rest) > part_rows:
+                yield rest[:part_rows].combine_chunks()
+                rest = rest[part_rows:]
+        yield rest.combine_chunks()
+
+    def read_page(self, region: Regions, start: Key, count: int) -> tuple[pa.Table, Key]:
+        """Return so many rows of a single region from a key on, and the key of the next. An empty key is either end."""
+        [[scope], [first], [last]] = region.as_array().tolist()
+        rows = self.empty
+        for part in self.scan((start or (scope, first, _LEAST_ID), (scope, last + 1, _LEAST_ID))):
+            rows = pa.concat_tables([rows, part])
+            if len(rows) > count:
+                return rows[:count].combine_chunks(), tuple(int(numbers[count]) for numbers in keys_of(rows))
+        return rows.combine_chunks(), ()
+
+    def compact(self) -> None:
+        """Merge all runs, so that no segment has a removed row."""
+        self._long_merge = None
+        self._advance(_Merge(0, len(self._runs), steps=1))
+
+    def purge(self) -> None:
+        """Make sure that no segment has a removed row."""
+        if any(run.removals for run in self._runs):
+            self.compact()
+
+    def state(self) -> State:
+        """Return the segments, for a checkpoint."""
+        state: State = {
+            f"{run_number}.{number}": page.segment.state()
+            for run_number, run in enumerate(self._runs)
+            for number, page in enumerate(run.pages)
+        }
+        if (merge := self._long_merge) is not None:
+            state["merge"] = np.array([merge.first, merge.end, merge.steps], np.int64)
+        return state
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned."""
+        runs: dict[int, list[Page]] = {}
+        for run, number in sorted(tuple(map(int, name.split("."))) for name in arrays if name != "merge"):
+            segment = Segment.of_state(self._workspace, arrays[f"{run}.{number}"])
+            runs.setdefault(run, []).append(Page(segment, segment.open(self.schema.names)))
+        self._runs = [Run(pages) for pages in runs.values()]
+        self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
+
+    def _search(self, regions: Regions) -> Iterator[tuple[pa.Table, I64, I64, I64]]:
+        """Yield for each segment with matches, oldest first: its rows, the numbers of regions, and where these begin and end."""
+        if not len(regions):
+            return
+        least = int(regions.firsts.min())
+        greatest = int(regions.lasts.max())
+        slots = find_slots(regions.firsts, regions.lasts)
+        for page in _pages_of(self._runs):
+            if page.greatest_position < least or page.least_position > greatest or not page.slots & slots:
+                continue
+            first = int(regions.scopes.searchsorted(page.first_key[0]))
+            nearby = regions[first : regions.scopes.searchsorted(page.last_key[0], "right")]
+            numbers = first + np.flatnonzero(
+                (nearby.lasts >= page.least_position) & (nearby.firsts <= page.greatest_position)
+            )
+            if len(numbers):
+                rows = page.open()
+                begins, ends = regions[numbers].locate(keys_of(rows))
+                if (has_rows := ends > begins).any():
+                    yield rows, numbers[has_rows], begins[has_rows], ends[has_rows]
+
+    def _cut(self, rows: pa.Table) -> list[Page]:
+        count = max(round(measure_rows(rows) / SEGMENT_BYTES), 1)
+        size = max(-(-len(rows) // count), 1)
+        parts = [rows.slice(first, size) for first in range(0, len(rows), size)]
+        return [Page(Segment(self._workspace, serialize_rows(part)), part) for part in parts]
+
+    def _merge_if_due(self) -> None:
+        end = len(self._runs)
+        if (first := self._choose_merge()) < end - 1:
+            if self._long_merge is None:
+                steps = 1 + sum(run.value_bytes for run in self._runs[first:]) // MERGE_STEP_BYTES
+                self._long_merge = _Merge(first, end, steps)
+            else:
+                self._advance(_Merge(first, end, steps=1))
+        if self._long_merge is not None:
+            self._advance(self._long_merge)
+            if not self._long_merge.steps:
+                self._long_merge = None
+
+    def _advance(self, merge: _Merge) -> None:
+        pages = _pages_of(self._runs[merge.first : merge.end])
+        if merge.remaining is None:
+            merge.remaining = divide_keys(pages, SEGMENT_BYTES)
+        for _ in range(len(merge.remaining) // merge.steps):
+            merge.merged += self._cut(merge_range(pages, merge.remaining.pop(0), self.empty))
+        merge.steps -= 1
+        if not merge.steps:
+            self._runs[merge.first : merge.end] = [Run(merge.merged)] if merge.merged else []
+
+    def _choose_merge(self) -> int:
+        """Return the oldest run that should be merged with all newer ones."""
+        runs = self._runs
+        oldest = 0 if self._long_merge is None else self._long_merge.end
+        if not oldest and sum(run.removals for run in runs) > MOST_REMOVED_SHARE * sum(run.rows for run in runs):
+            return 0
+        first = len(runs) - 1
+        newer_rows = 0
+        for number in reversed(range(oldest, len(runs))):
+            run = runs[number]
+            is_large = (
+                run.rows >= self._policy.sealed_scale * SEALED_ROWS or run.value_bytes >= self._policy.sealed_bytes
+            )
+            if self._is_by_time and is_large and 10 * run.removals < run.rows:
+                break
+            factor = self._policy.large_merge_factor if run.value_bytes >= LARGE_BYTES else MERGE_FACTOR
+            if factor * run.rows <= newer_rows or run.rows + newer_rows <= SMALL_ROWS:
+                first = number
+            newer_rows += run.rows
+        return first
+
+
+def _pages_of(runs: Sequence[Run]) -> list[Page]:
+    return [page for run in runs for page in run.pages]

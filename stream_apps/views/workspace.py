@@ -1,0 +1,133 @@
+"""What the views of one process share: a database, a folder for their rows, and the limits of both."""
+
+import threading
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import closing, suppress
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pyarrow as pa
+
+from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.plan.memory_meter import NO_LIMITS, LimitExceededError, Limits
+from fluvial.stream_apps.views.results.layout import carrier_type
+from fluvial.stream_apps.views.sessions import Session
+from fluvial.stream_apps.views.storage.cache import Budget, DiskCache, ViewResourceError
+
+# Errors that say nothing about the values. Leaving rows out because of one would make results depend on the machine.
+_SYSTEM_ERRORS = (duckdb.IOException, duckdb.InternalException, duckdb.FatalException, duckdb.InterruptException)
+MEMORY_HINT = "raise worker.view_memory_mb, or give the view smaller groups; `fluvial explain` shows them"
+
+
+class ExpressionError(Exception):
+    """An expression fails for some value."""
+
+
+class Workspace:
+    """Thread-safe.
+
+    Attributes:
+        memory_bytes: the limit. DuckDB gets three eighths, and segments a sixteenth. The rest is for the rows of the two
+            refreshes that a worker runs at a time.
+    """
+
+    def __init__(self, parent: Path | None, memory_bytes: int, disk_bytes: int) -> None:
+        self.cache = DiskCache(parent, disk_bytes)
+        self.memory_bytes = memory_bytes
+        self.segment_memory = Budget(memory_bytes // 16)
+        # DuckDB must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
+        self._open_database = cache(open_database)
+        self._opening_lock = threading.Lock()
+        self._retry_lock = threading.Lock()
+        self._threads = threading.local()
+        self._arrow_types: dict[str, pa.DataType] = {}
+
+    def schema_of(self, columns: Sequence[str], types: Mapping[str, str]) -> pa.Schema:
+        """Return the schema in which `run` returns columns."""
+        for sql_type in {types[column] for column in columns} - self._arrow_types.keys():
+            self._arrow_types[sql_type] = self.run(f"SELECT NULL::{carrier_type(sql_type)}", [], types).schema.types[0]
+        return pa.schema([(column, self._arrow_types[types[column]]) for column in columns])
+
+    def run(
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits = NO_LIMITS
+    ) -> pa.Table:
+        """Return the result of a query over ``__input0``, ``__input1`` and so on, whose columns have these SQL types.
+
+        Raises:
+            ExpressionError: it fails for these rows.
+            LimitExceededError: it exceeds the limits for these rows.
+            ViewResourceError: it needs too much memory.
+        """
+        started = time.thread_time()
+        try:
+            return self._run_within_memory(query, inputs, types, limits)
+        except duckdb.OutOfMemoryException as error:
+            raise ViewResourceError(str(error).splitlines()[0], hint=MEMORY_HINT) from None
+        except (LimitExceededError, *_SYSTEM_ERRORS):
+            raise
+        except duckdb.Error as error:
+            raise ExpressionError(str(error).splitlines()[0]) from None
+        finally:
+            self._threads.cpu_seconds = self.cpu_seconds + time.thread_time() - started
+
+    @property
+    def cpu_seconds(self) -> float:
+        """The time that the statements of the calling thread have taken."""
+        return getattr(self._threads, "cpu_seconds", 0.0)
+
+    def count_fitting_rows(self, row_bytes: int) -> int:
+        """Return the most rows that a refresh can have if it cannot divide them. They are copied while they are sorted."""
+        return self.memory_bytes // 8 // max(row_bytes, 1)
+
+    def _run_within_memory(
+        self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits
+    ) -> pa.Table:
+        own_bytes = 3 * self.memory_bytes // 8
+        if limits.database_bytes is None:
+            return self._find_session(own_bytes).run(query, inputs, types, limits)
+        with suppress(duckdb.OutOfMemoryException):
+            return self._find_session(min(own_bytes, limits.database_bytes)).run(query, inputs, types, limits)
+        # Neither other statements nor this worker's settings may decide that a row is left out, so it gets a database of its own.
+        with self._retry_lock, closing(open_database(limits.database_bytes)) as database:
+            try:
+                return Session(database).run(query, inputs, types, limits)
+            except duckdb.OutOfMemoryException as error:
+                if "bad allocation" in str(error):  # the machine lacks the memory
+                    raise
+                raise LimitExceededError(f"its statement needs more than {limits.database_bytes >> 20:,} MB") from None
+
+    def _find_session(self, database_bytes: int) -> Session:
+        if not hasattr(self._threads, "sessions"):
+            self._threads.sessions = {}
+        sessions: dict[int, Session] = self._threads.sessions
+        if database_bytes not in sessions:
+            with self._opening_lock:
+                sessions[database_bytes] = Session(self._open_database(database_bytes).cursor())
+        return sessions[database_bytes]
+
+
+@cache
+def open_workspace(cache_dir: str, memory_mb: int, disk_mb: int) -> Workspace:
+    """Return the workspace of this process, for the settings of its workers."""
+    return Workspace(Path(cache_dir) if cache_dir else None, memory_mb << 20, disk_mb << 20)
+
+
+def select_list(expressions: Mapping[str, str], types: Mapping[str, str]) -> str:
+    """Return the columns of a ``SELECT`` whose result has the schema of `Workspace.schema_of`."""
+    return ", ".join(
+        f"CAST({text} AS {carrier_type(types[column])}) AS {column}" if column in types else f"{text} AS {column}"
+        for column, text in expressions.items()
+    )
+
+
+def format_rows(
+    workspace: Workspace, rows: pa.Table, columns: Sequence[str], types: Mapping[str, str]
+) -> list[dict[str, Any]]:
+    """Return the beginnings of some values as texts, for error messages."""
+    if not columns:
+        return [{}] * len(rows)
+    texts = ", ".join(f"left({column}::VARCHAR, 200) AS {column}" for column in columns)
+    return list(workspace.run(f"SELECT {texts} FROM __input0", [rows], types).to_pylist())

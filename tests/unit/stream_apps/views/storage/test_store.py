@@ -1,0 +1,173 @@
+"""Stores, regions, reaches and the shuffle agree with plain Python."""
+
+import random
+from types import SimpleNamespace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from fluvial.columnar.columns import longs, spans_from_strings
+from fluvial.columnar.records import EventColumns
+from fluvial.stream_apps.views import shuffle
+from fluvial.stream_apps.views.nodes.reach import find_needed
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach
+from fluvial.stream_apps.views.storage import segments
+from fluvial.stream_apps.views.storage import store as stores
+from fluvial.stream_apps.views.storage.hashing import LAST
+from fluvial.stream_apps.views.storage.kernels import sort_keys
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.runs import find_slots
+from support.dataflows import shared_workspace
+
+SCHEMA = pa.schema(
+    {SCOPE: pa.int64(), POSITION: pa.int64(), ID: pa.int64(), SIGN: pa.int8(), "text": pa.large_string()}
+)
+MINUTE = 60_000_000
+
+
+@pytest.fixture(params=range(3))
+def rng(request, monkeypatch):
+    for name, size in {"SEGMENT_BYTES": 2_000, "SMALL_ROWS": 10, "SEALED_ROWS": 40, "MERGE_STEP_BYTES": 1_500}.items():
+        monkeypatch.setattr(stores, name, size)
+    monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 1_500)
+    return random.Random(request.param)
+
+
+def change_randomly(rng, model):
+    """Change a dict of texts by key, and return the changes."""
+    changes = []
+    for _ in range(rng.randrange(1, 25)):
+        key = (rng.randrange(-1, 2), rng.randrange(-20, 20) * MINUTE, rng.randrange(2))
+        if key in model:
+            changes.append((*key, -1, model.pop(key)))
+        if rng.random() < 0.6:
+            model[key] = rng.choice([None, "", "x" * rng.randrange(20)])
+            changes.append((*key, 1, model[key]))
+    return pa.Table.from_pylist([dict(zip(SCHEMA.names, change, strict=True)) for change in changes], SCHEMA)
+
+
+def draw_regions(rng):
+    regions = [
+        (rng.randrange(-1, 3), first * MINUTE, (first + rng.randrange(9)) * MINUTE)
+        for first in rng.choices(range(-25, 20), k=8)
+    ]
+    return Regions(*np.array(regions).T.copy())
+
+
+def is_inside(regions, key):
+    return any(key[0] == scope and first <= key[1] <= last for scope, first, last in regions.as_array().T.tolist())
+
+
+def list_items(*parts):
+    return [((row[SCOPE], row[POSITION], row[ID]), row["text"]) for rows in parts for row in rows.to_pylist()]
+
+
+@pytest.mark.parametrize("is_by_time", [False, True])
+def test_store_equals_a_dict_and_restarts_change_no_count(rng, is_by_time):
+    model = {}
+    straight = stores.Store(shared_workspace(), SCHEMA, is_by_time=is_by_time)
+    state = {}
+    for _ in range(25):
+        restarted = stores.Store(shared_workspace(), SCHEMA, is_by_time=is_by_time)
+        restarted.restore(state)
+        changes = change_randomly(rng, model)
+        regions = draw_regions(rng).merged()
+        for store in (straight, restarted):
+            store.write(changes)
+            assert list_items(store.read(regions)) == sorted(
+                item for item in model.items() if is_inside(regions, item[0])
+            )
+        assert restarted.count(regions).tolist() == straight.count(regions).tolist()
+        assert restarted.row_bytes == straight.row_bytes
+        state = restarted.state()
+
+    assert list_items(*straight.scan()) == sorted(model.items())
+    scope = Regions(*np.array([[0], [-LAST], [LAST]]))
+    parts = list(straight.read_in_parts(scope, 7))
+    assert list_items(*parts) == list_items(straight.read(scope))
+    assert {len(part) for part in parts[:-1]} == {7}
+    straight.compact()
+    assert list_items(*(segment.open() for segment in straight.segments)) == sorted(model.items())
+
+
+def test_united_regions_have_the_same_rows_once(rng):
+    keys = [(scope, minute * MINUTE) for scope in range(-2, 4) for minute in range(-26, 30)]
+    first = draw_regions(rng)
+    second = draw_regions(rng)
+    united = first | second
+    expected = [is_inside(first, key) or is_inside(second, key) for key in keys]
+    assert united.contain(*np.array(keys).T.copy()).tolist() == expected
+    assert ((united.lasts - united.firsts) // MINUTE + 1).sum() == sum(expected)
+
+
+def test_overlapping_positions_share_a_slot(rng):
+    for _ in range(300):
+        first = rng.randrange(-1 << 40, 1 << 40)
+        last = first + rng.getrandbits(rng.randrange(41))
+        inside = np.array([rng.choice([first, last, rng.randint(first, last)])])
+        assert find_slots(np.array([first]), np.array([last])) & find_slots(inside, inside)
+
+
+@pytest.mark.parametrize("bits", [2, 20, 63])
+def test_many_keys_are_sorted_stably(bits):
+    draw = np.random.default_rng(bits)
+    scopes = draw.choice(draw.integers(-1 << bits, 1 << bits, 300), 5_000)
+    keys = (scopes, *draw.integers(-2, 2, (2, 5_000)))
+    assert sort_keys(keys).tolist() == np.lexsort(keys[::-1]).tolist()
+
+
+def find_end(positions, start, reach):
+    """Return the greatest position that a row at ``start`` reads."""
+    later = sorted(position for position in positions if position > start)
+    if reach.rows:
+        return later[reach.rows - 1] if len(later) >= reach.rows else LAST
+    for position in later:
+        if position - start <= reach.gap:
+            start = position
+    return start + reach.distance
+
+
+def test_reach_ends_at_the_right_neighbour(rng):
+    model = {}
+    store = stores.Store(shared_workspace(), SCHEMA, is_by_time=False)
+    for reach in [Reach(rows=1), Reach(rows=5), Reach(gap=2 * MINUTE), Reach(distance=7)] * 5:
+        store.write(change_randomly(rng, model))
+        dirty = draw_regions(rng).merged()
+        expected = []
+        for scope, first, last in dirty.as_array().T.tolist():
+            positions = np.array([key[1] for key in model if key[0] == scope])
+            expected.append([scope, -find_end(-positions, -first, reach), find_end(positions, last, reach)])
+        assert find_needed(store, Access(before=reach, after=reach), dirty).as_array().T.tolist() == expected
+
+
+def test_shuffled_rows_arrive_once_through_repetitions_and_restarts(rng, monkeypatch):
+    monkeypatch.setattr(shuffle, "PIECE_BYTES", 300)
+    monkeypatch.setattr(shuffle, "ROWS_PER_STREAM", 6)
+    exchange = SimpleNamespace(key=("text",), columns=(SCOPE, POSITION, "text"))
+    sent = [change_randomly(rng, {}) for _ in range(4)]
+    records = [
+        (piece.rows, {"sender_offset": offset, "sequence": sequence, "is_last": piece.is_last})
+        for offset, changes in enumerate(sent)
+        for sequence, piece in enumerate(shuffle.cut_pieces(exchange, changes, 1))
+    ]
+    # Each of two senders runs twice, as if beside a former owner.
+    writers = [(sender, iter(records)) for sender in (0, 0, 1, 1)] * len(records)
+    rng.shuffle(writers)
+    received = {0: [], 1: []}
+    state = shuffle.Receiver().state()
+    for sender, remaining in writers:
+        content, numbers = next(remaining)
+        columns = {
+            name: longs(np.array([value], np.int64))
+            for name, value in (numbers | {"node": 3, "sender": sender}).items()
+        }
+        events = EventColumns(columns | {"rows": spans_from_strings([content])}, np.ones(1, np.bool_), ())
+        receiver = shuffle.Receiver()
+        receiver.restore(state)
+        received[sender] += [
+            segments.deserialize_rows(stream).rename_columns([ID, SIGN, *exchange.columns])
+            for _, stream in receiver.receive(events, np.array([0]))[0]
+        ]
+        state = receiver.state()
+    assert list_items(*received[0]) == list_items(*received[1]) == list_items(*sent)

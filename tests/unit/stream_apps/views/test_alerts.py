@@ -1,0 +1,123 @@
+"""Rows of a view fire and resolve alerts."""
+
+from pathlib import Path
+
+import pytest
+
+from fluvial import Declaration
+from fluvial.api.access import series_by_id
+from fluvial.errors import PipelineError
+from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.views.alert_timing import AlertTimer
+from fluvial.stream_apps.views.marks import AlertMark
+from fluvial.testing import run
+from fluvial.testing.memory import Deployment, MemoryWorker
+from support.markdown import File, steps
+
+PAGE = Path(__file__).parents[4] / "docs" / "alerts.md"
+TABLE = "CREATE TABLE tanks (id INT PRIMARY KEY, site VARCHAR, level INT, day DATE);"
+
+
+def declare(select, options="alert = true"):
+    return Declaration.from_sql(f"{TABLE} CREATE MATERIALIZED VIEW low WITH ({options}) AS {select}")
+
+
+def start_worker(declaration):
+    """Return a function that publishes rows, and returns all alerts."""
+    worker = MemoryWorker(Deployment(Catalog([declaration])))
+
+    def publish(table, *rows):
+        worker.publish_events(table, rows)
+        return worker.run().alerts
+
+    return publish
+
+
+def list_states(alerts):
+    return [(alert["key"], alert["state"]) for alert in alerts]
+
+
+def test_documented_view_fires_after_15_minutes_ignores_updates_and_resolves(tmp_path):
+    for file in (step for step in steps(PAGE) if isinstance(step, File)):
+        file.write(tmp_path)
+    publish = start_worker(Declaration.from_sql((tmp_path / "alerts.sql").read_text()))
+    publish("fridges", {"fridge": "milk", "max_celsius": 7}, {"fridge": "wine", "max_celsius": 14})
+
+    def measure(minute, celsius):
+        reading = {"event_time": f"2026-03-01T10:{minute}:00Z", "celsius": celsius}
+        return publish("temperatures", reading | {"fridge": "milk"}, reading | {"fridge": "wine"})
+
+    assert measure(10, 8) == measure(24, 9) == []
+    [fired] = measure(25, 8)
+    assert [fired[name] for name in ("key", "state", "severity", "value", "bound")] == [
+        "milk",
+        "firing",
+        "critical",
+        8,
+        7,
+    ]
+    assert [alert["source_offset"] for alert in measure(30, 12)] == [fired["source_offset"]]
+    assert list_states(measure(35, 7)) == [("milk", "resolved")]
+
+
+@pytest.mark.parametrize(("options", "key"), [("alert = true, key = 'site'", "a%2Cb"), ("alert = true", "")])
+def test_equal_rows_of_several_partitions_share_an_alert(options, key):
+    publish = start_worker(declare("SELECT site FROM tanks WHERE level < 5", options))
+    [fired] = publish("tanks", *({"id": number, "site": "a,b", "level": 1} for number in range(6)))
+    assert (fired["measure"], fired["value"]) == ("rows", 6)
+    assert list_states(publish("tanks", *({"id": number, "level": 9} for number in range(5)))) == [(key, "firing")]
+    assert list_states(publish("tanks", {"id": 5, "level": 9})) == [(key, "resolved")]
+
+
+def test_null_empty_and_long_keys_are_different_alerts():
+    sites = [None, "", "%00", "x" * 70_000, "x" * 70_001]
+    rows = [{"id": number, "site": site} for number, site in enumerate(sites)]
+    alerts = run(declare("SELECT DISTINCT site, day FROM tanks"), rows).alerts
+    assert [len(alert["key"]) for alert in alerts] == [0, 3, 5, 1032, 1032]
+
+
+def test_backfill_sends_only_the_newest_row_of_a_key():
+    publish = start_worker(declare("SELECT DISTINCT site, day FROM tanks WHERE level < 5"))
+    rows = [{"id": day, "site": "a", "level": 1, "day": f"2020-01-0{day}"} for day in (1, 2, 3)]
+    assert [alert["state"] for alert in publish("tanks", *rows)] == ["suppressed", "suppressed", "firing"]
+    alerts = publish("tanks", *(row | {"level": 9} for row in rows))
+    assert [alert["state"] for alert in alerts] == ["suppressed", "suppressed", "resolved"]
+    assert all(alert["resolved_at"] for alert in alerts)
+
+
+def test_row_that_exists_only_until_the_other_side_of_a_join_arrives_does_not_fire():
+    slow_side = "SELECT max(id) AS id FROM (SELECT site, max(id) AS id FROM tanks GROUP BY site) GROUP BY id % 2"
+    declaration = declare(f"SELECT id FROM tanks ANTI JOIN ({slow_side}) USING (id)")
+    assert list_states(run(declaration, [{"id": 1, "site": "a"}, {"id": 2, "site": "a"}]).alerts) == [("1", "firing")]
+
+
+@pytest.mark.parametrize(("delay", "due_at", "through"), [(0, 5, 0), (60, 304, 299)])
+def test_changes_settle_and_wait_for_a_backlog_but_not_forever(delay, due_at, through):
+    timer = AlertTimer(hops=2)
+    marks = []
+    for second in range(due_at + 1):
+        timer.note_delay(delay)
+        marks.append(timer.choose_mark(Flush(FlushReason.TIMER, second), 0, second))
+    assert marks == [None] * due_at + [AlertMark(through)]
+
+
+@pytest.mark.parametrize(("condition", "readable"), [("5", {"low"}), ("(SELECT avg(level) FROM tanks)", set())])
+def test_key_with_a_prefix_reads_only_alerts_that_depend_on_its_own_ids(condition, readable):
+    assert series_by_id(Catalog([declare(f"FROM tanks WHERE level < {condition}")]), "").alerts == readable
+
+
+@pytest.mark.parametrize(
+    ("options", "problem"),
+    [
+        ("alert = 'yes'", "alert is 'yes'"),
+        ("severity = 'info'", "only an alert has a severity"),
+        ("alert = true, severity = 'high'", "severity is 'high'"),
+        ("alert = true, bound = 5", "bound is 5"),
+        ("alert = true, value = 'levle'", "there is no column levle"),
+        ("alert = true, value = 'site'", "column site is VARCHAR"),
+    ],
+)
+def test_invalid_option_is_refused_with_its_place(options, problem):
+    with pytest.raises(PipelineError, match=rf":1:\d+: {problem}"):
+        Catalog([declare("FROM tanks", options)])

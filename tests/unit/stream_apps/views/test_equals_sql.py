@@ -1,0 +1,52 @@
+"""Each statement in cases/*.sql gives DuckDB's rows. Its comment names the nodes with a state that it is planned as.
+
+Deployments store the digest of a plan, so digests.txt pins them: another plan for the same text costs users a rebuild. Running
+this file adds the digests of new statements.
+"""
+
+from pathlib import Path
+from zlib import crc32
+
+import pytest
+
+from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute
+from support.dataflows import check_view, plan
+
+DIGESTS = Path(__file__).parent / "cases" / "digests.txt"
+CASES = [
+    pytest.param(
+        *line.split("; --"),
+        id=f"{path.stem}:{number}",
+        marks=pytest.mark.slow if number % 8 == 2 else pytest.mark.extended,
+    )
+    for path in sorted((Path(__file__).parent / "cases").glob("*.sql"))
+    for number, line in enumerate(path.read_text().splitlines(), 1)
+]
+
+
+def identify(select):
+    return f"{crc32(select.encode()):08x}"
+
+
+def read_digests():
+    return dict(map(str.split, DIGESTS.read_text().splitlines()))
+
+
+@pytest.mark.parametrize(("select", "expected_nodes"), CASES)
+def test_view_equals_sql(select, expected_nodes):
+    view = plan(select)
+    check_view(view, seed=len(select))
+    kinds = [getattr(node, "kind", "exchange") for node in view.nodes if isinstance(node, Exchange | Recompute)]
+    assert [kind.split()[0] for kind in kinds] == expected_nodes.split(), kinds
+    assert view.digest == read_digests()[identify(select)]
+
+
+@pytest.mark.slow
+def test_collation_of_another_view_applies():
+    names = "SELECT if(n > 3, meter, upper(meter)) COLLATE NOCASE AS name FROM readings"
+    check_view(plan("SELECT count(*) AS c FROM names GROUP BY name", names=names), seed=1)
+
+
+if __name__ == "__main__":
+    digests = {identify(case.values[0]): plan(case.values[0]).digest for case in CASES} | read_digests()
+    DIGESTS.write_text("".join(f"{statement} {digest}\n" for statement, digest in digests.items()))

@@ -1,0 +1,130 @@
+"""Views continue from the checkpoints and segments that releases have written; see `support.view_recordings`."""
+
+import pkgutil
+from typing import get_args
+
+import pytest
+
+from fluvial.stream_apps.views.plan import nodes
+from support.dataflows import use_tiny_thresholds
+from support.record_views import list_contents
+from support.view_recordings import (
+    RECORDED_SCHEMA_ID,
+    RECORDINGS,
+    Published,
+    ViewWorker,
+    deploy,
+    load_snapshots,
+    read_recordings,
+)
+
+RELEASES = sorted(path.name.partition(".")[0] for path in RECORDINGS.glob("*.cbor.xz"))
+CASES = [
+    pytest.param(
+        recording, id=f"{release}-{name}", marks=pytest.mark.slow if name in ("fold", "total") else pytest.mark.extended
+    )
+    for release in RELEASES
+    for name, recording in read_recordings(release).items()
+]
+# These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
+THRESHOLDS = {
+    "dataflow.OUTPUT_BYTES": 8 << 20,
+    "dataflow.PASSES_PER_REFRESH": 8,
+    "nodes.joining.COALESCED_BATCHES": 32,
+    "operator.REFRESH_BYTES": 8 << 20,
+    "tables.packing.WAITING_BYTES": 6 << 20,
+    "nodes.portions.BYTES_PER_REFRESH": 16 << 20,
+    "nodes.portions.MOST_DIRTY_REGIONS": 200_000,
+    "nodes.portions.ROWS_PER_REFRESH": 400_000,
+    "nodes.recomputing.READS_PER_CHANGE": 4,
+    "nodes.recomputing.STATEMENTS_PER_REFRESH": 200,
+    "shuffle.PIECE_BYTES": 512 << 10,
+    "shuffle.ROWS_PER_STREAM": 20_000,
+    "storage.store.LARGE_BYTES": 1 << 20,
+    "storage.store.MERGE_STEP_BYTES": 128 << 20,
+    "storage.store.SEALED_ROWS": 32_000,
+    "storage.store.SEGMENT_BYTES": 8 << 20,
+    "storage.store.SMALL_ROWS": 1_000,
+}
+
+
+def restore(recording, moment):
+    worker = ViewWorker(recording["sql"], recording["schemas"])
+    worker.rows = dict(moment["rows"])
+    snapshots = load_snapshots(moment)
+    for place, stage in worker.stages.items():
+        assert stage.restore(snapshots[place]) == []
+    return worker
+
+
+def append_recorded(worker, records):
+    for record in records:
+        worker.append(Published(*record), RECORDED_SCHEMA_ID)
+
+
+def group_by_topic(records, plan):
+    """Dead letters are only counted, so that their messages can be improved."""
+    by_topic = {}
+    for topic, *fields in records:
+        by_topic.setdefault(topic, []).append(None if topic == plan.dead_letter_topic else fields)
+    return by_topic
+
+
+@pytest.mark.parametrize("recording", CASES)
+def test_same_log_gives_the_records_that_the_release_has_published(recording, monkeypatch):
+    """The old worker may have published them before it was killed. Other records would leave orphan rows."""
+    use_tiny_thresholds(monkeypatch)
+    for moment in recording["moments"]:
+        worker = restore(recording, moment)
+        for place, stage in worker.stages.items():
+            append_recorded(worker, recording["logs"][place])
+            expected = recording["published"][place][moment["published_counts"][place] :]
+            assert group_by_topic(worker.process(place), stage.plan) == group_by_topic(expected, stage.plan), place
+
+
+@pytest.mark.parametrize("recording", CASES)
+def test_own_marks_and_shuffles_lead_to_the_rows_of_the_release(recording):
+    assert recording["rows"]
+    for moment in recording["moments"]:
+        worker = restore(recording, moment)
+        for place, end in moment["log_ends"].items():
+            append_recorded(worker, recording["logs"][place][:end])
+        append_recorded(worker, recording["inputs"][moment["sent_inputs"] :])
+        while places := worker.list_unread_places():
+            for place in places:
+                for record in worker.process(place):
+                    worker.append(record)
+            worker.write_marks()
+        assert sorted(worker.rows.values()) == sorted(recording["rows"].values())
+
+
+@pytest.mark.extended
+def test_recordings_have_every_kind_of_node():
+    recordings = [recording for release in RELEASES for recording in read_recordings(release).values()]
+    recorded = [node for recording in recordings for node in deploy(recording["sql"]).catalog.views[0].nodes]
+    classes = {value for value in vars(nodes).values() if isinstance(value, type) and issubclass(value, nodes.Node)}
+    assert set(map(type, recorded)) == classes - {nodes.Node}
+    assert {node.kind for node in recorded if isinstance(node, nodes.Recompute)} == set(get_args(nodes.Kind))
+
+
+@pytest.mark.extended
+def test_recordings_have_every_kind_of_unfinished_work():
+    moments = [moment for recording in read_recordings("241407b9").values() for moment in recording["moments"]]
+    contents = set().union(*(list_contents(load_snapshots(moment)) for moment in moments))
+    assert all(moment["segments"] for moment in moments)
+    assert contents >= {
+        "alerts",
+        "input.incomplete.#.#",
+        "input.merge",
+        "nodes.inbox.#.#",
+        "nodes.node#.dirty",
+        "nodes.node#.failed",
+        "nodes.node#.queue#.#",
+        "nodes.node#.stale",
+        "nodes.node#.store#.merge",
+        "nodes.purges",
+    }
+
+
+def test_thresholds_that_decide_the_output_are_the_released_ones():
+    assert {name: pkgutil.resolve_name(f"fluvial.stream_apps.views.{name}") for name in THRESHOLDS} == THRESHOLDS

@@ -1,0 +1,93 @@
+"""When a worker marks its views: a bounded run until all rows are published, and a live one as soon as it has time."""
+
+import asyncio
+from dataclasses import replace
+from unittest import mock
+
+import pytest
+from faust.types import TP
+
+from fluvial import Declaration
+from fluvial.settings import KafkaSettings, WorkerSettings
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.tasks import ViewTasks
+from fluvial.stream_apps.worker import Worker, WorkerServices
+from fluvial.transport.clients import DEFAULT_CLIENTS
+from fluvial.transport.deployment import DeploymentRecord
+from fluvial.transport.fetch import batch_of
+from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.transport.publisher import LINGER_MS, MAX_IN_FLIGHT_RECORDS
+from support.stages import Stages
+
+SQL = """
+CREATE TABLE sales (shop VARCHAR NOT NULL, event_time TIMESTAMPTZ NOT NULL) WITH (key = 'shop', time = 'event_time');
+CREATE MATERIALIZED VIEW shops AS SELECT shop FROM sales;
+"""
+
+
+def new_worker(deployment, stage):
+    """Return a worker without a connection, to which the partition of a stage is assigned."""
+    settings = WorkerSettings()
+    partitions = dict.fromkeys([*deployment.plans, checkpoint_topic(settings.group)], 1)
+    factory = StageFactory(settings, deployment.plans, {}, partitions, DeploymentRecord(0))
+    app = mock.Mock(add_async_context=mock.AsyncMock(), failure=None)
+    clients = replace(DEFAULT_CLIENTS, app=mock.Mock(return_value=app), publisher=mock.Mock())
+    worker = Worker(KafkaSettings(), factory, deployment.writers, WorkerServices([ViewTasks]), clients=clients)
+    worker._states[TP(stage.plan.topic, stage.partition)] = PartitionState(stage, "")
+    return worker
+
+
+def test_a_view_is_dirty_until_the_mark_of_the_timer_is_read():
+    stages = Stages(Declaration.from_sql(SQL))
+    stage = stages.new("sales")
+    worker = new_worker(stages.deployment, stage)
+    event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
+    stage.process(columns_of("sales", 0, [PlainRecord(0, 0, b"a", event)], 1))
+
+    [mark] = stage.flush(Flush(FlushReason.TIMER, 1.0)).marks
+    assert asyncio.run(worker.extension(ViewTasks).mark_dirty_views())
+
+    stage.process(columns_of("sales", 0, [PlainRecord(1, 0, mark.key, None, mark.headers)], 2))
+    assert not asyncio.run(worker.extension(ViewTasks).mark_dirty_views())
+
+
+async def test_a_bounded_run_holds_back_neither_marks_nor_many_records():
+    stages = Stages(Declaration.from_sql(SQL))
+    worker = new_worker(stages.deployment, stages.new("sales"))
+
+    worker.prepare_bounded_run()
+    await worker.extension(ViewTasks).mark_dirty_views()
+
+    options = worker.clients.publisher.call_args.kwargs
+    assert worker.app.fetch_options.min_bytes == 1
+    assert options["linger_ms"] < LINGER_MS
+    assert options["max_in_flight"] < MAX_IN_FLIGHT_RECORDS
+
+
+@pytest.mark.parametrize(
+    ("has_spare_time", "log_end", "marks"), [(True, 1, 1), (False, 1, 0), (True, 9, 0)], ids=["idle", "busy", "backlog"]
+)
+async def test_a_live_view_waits_for_the_timer_only_under_load(has_spare_time, log_end, marks):
+    stages = Stages(Declaration.from_sql(SQL))
+    worker = new_worker(stages.deployment, stages.new("sales"))
+    tasks = worker.extension(ViewTasks)
+    tasks._cpu_budget = mock.Mock(has_spare_time=lambda: has_spare_time)
+    tasks._early_flush = mock.Mock()
+    worker._publisher = mock.AsyncMock()
+    worker._publisher.publish_records.side_effect = lambda *_: asyncio.sleep(0)
+    event = stages.deployment.writer("sales").write({"shop": "a", "event_time": 0})
+    batch = batch_of(columns_of("sales", 0, [PlainRecord(0, 0, b"a", event)], 1), 0)
+    batch.log_end = log_end
+    stream = mock.MagicMock()
+    stream.__aiter__.return_value = [batch]
+
+    await worker._agent(stream)
+    await worker.finish()
+    assert tasks._early_flush.fire.called == (log_end == 1)
+
+    await tasks._flush_early()
+    await worker.finish()
+    assert worker._publisher.publish_records.await_count == marks
