@@ -11,9 +11,9 @@ from fluvial.avro.sql_types import MICROS, RECORD_TIME, SQL_TABLE, SQL_TYPE, TIM
 from fluvial.avro.tables import TableRules
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of
 from fluvial.producers.files.source_files import ImportFileError
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 # "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON and nested ones.
 Kind = Literal["text", "number", "integer", "time", "texts", "numbers", "typed", "unsupported"]

@@ -10,13 +10,13 @@ from fluvial.columnar.columns import longs, repeat_text
 from fluvial.columnar.keys import as_key_text
 from fluvial.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
 from fluvial.columnar.strings import joined
-from fluvial.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.plan.graph import Catalog
-from fluvial.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, pseudonym_keys
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.settings import GatewaySettings
+from fluvial.stream_apps.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup
+from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
 
 # The start of the year 9999.
 LATEST_MS = 253_370_764_800_000

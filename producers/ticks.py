@@ -36,9 +36,9 @@ from fluvial.declare.durations import HOUR_MS
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import LabelledCounter, MetricFamily
 from fluvial.errors import PublishError, TransportError
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher

@@ -12,13 +12,13 @@ from typing import Any, TypeVar
 
 from cassandra import ReadFailure
 
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable
 from fluvial.query.cells import RawPage
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 DAY_MS = 86_400_000
 

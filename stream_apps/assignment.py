@@ -12,8 +12,8 @@ from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import StateId
-from fluvial.stream_apps.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.partition_state import PartitionState
+from fluvial.stream_apps.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter

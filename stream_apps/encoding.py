@@ -11,9 +11,9 @@ from fluvial.columnar.columns import double_lists, doubles, longs, repeat_text, 
 from fluvial.columnar.keys import record_keys
 from fluvial.columnar.records import Column, Spans
 from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns, ViewChanges
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord

@@ -8,7 +8,7 @@ from fluvial.avro.sql_types import RECORD_TIME
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import Column, EventColumns, RecordColumns, Spans
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.selection import find_unusable
+from fluvial.stream_apps.pipelines.operators.selection import find_unusable
 from fluvial.stream_apps.validation import AHEAD_OF_TIME
 
 

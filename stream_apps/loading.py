@@ -12,13 +12,13 @@ from pathlib import Path
 from types import ModuleType
 
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import REPARTITION_SUFFIX
 from fluvial.errors import FluvialError, PipelineError, SettingsError
-from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.shipped_need import ListSubjects, needs_shipped
 from fluvial.stream_apps.views.declare.definitions import Location
@@ -32,7 +32,7 @@ def load_catalog(settings: Settings, given: Sequence[Declaration] = ()) -> Catal
     """Return the graph of the shipped pipelines, the ``given`` ones, and those of the modules in ``worker.declarations``.
 
     Each of these is a SQL file, or defines a `Declaration` named ``DECLARATION``. The registry is only contacted in the
-    cases that `fluvial.plan.record_keys` and `needs_shipped` describe.
+    cases that `fluvial.stream_apps.pipelines.plan.record_keys` and `needs_shipped` describe.
 
     Raises:
         SettingsError: a module cannot be found or has no DECLARATION, its directory does not exist, or nothing is declared.

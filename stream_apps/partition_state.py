@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from faust.types import TP
 
-from fluvial.stream_apps.operators.windows.silent_keys import SilentKeys
+from fluvial.stream_apps.pipelines.operators.windows.silent_keys import SilentKeys
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import can_join

@@ -1,12 +1,12 @@
 """The shipped pipelines; docs/pipelines.md shows how to declare others."""
 
-from fluvial.aggregates import Distinct, Last, Max, Sum, Surprise, Top
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.tables import Table
 from fluvial.declare.topics import POSTS, READINGS
-from fluvial.declare.windows import Latest, Session, Tumbling
+from fluvial.stream_apps.pipelines.aggregates import Distinct, Last, Max, Sum, Surprise, Top
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
+from fluvial.stream_apps.pipelines.declare.windows import Latest, Session, Tumbling
 
 NUMERIC = ("count", "sum", "mean", "min", "max", "first", "last", "stddev", "p50", "p95", "p99")
 

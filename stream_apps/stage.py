@@ -9,7 +9,6 @@ import numpy as np
 from fluvial.columnar.records import EventColumns, RecordColumns, RowError, before_offset
 from fluvial.diagnostics.metrics import LEFT_OUT, MetricSpec
 from fluvial.errors import CheckpointError
-from fluvial.plan.descriptions import describe_pipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings
@@ -17,7 +16,6 @@ from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer
 from fluvial.stream_apps.left_out import Components, repetition_name, select_left_out
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.operators.protocol import (
     Flow,
     Follower,
@@ -27,9 +25,11 @@ from fluvial.stream_apps.operators.protocol import (
     ignore_progress,
 )
 from fluvial.stream_apps.operators.registry import build_operator
+from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.pipelines.plan.descriptions import describe_pipeline
+from fluvial.stream_apps.pipelines.repair.protocol import Repairs
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
-from fluvial.stream_apps.repair.protocol import Repairs
 from fluvial.stream_apps.validation import Rejection, validate_records
 from fluvial.stream_apps.views.plan.descriptions import describe_view
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines

@@ -7,7 +7,7 @@ from fluvial.avro.decoder import Decoder
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.first_offsets import FirstOffsets
-from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.placement import Partitioning
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.stage import PartitionStage

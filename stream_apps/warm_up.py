@@ -15,8 +15,6 @@ from typing import Any
 import numpy as np
 from numba.core.event import Listener, install_listener
 
-from fluvial import aggregates
-from fluvial.aggregates.named import NamedAggregates, state_column
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
@@ -24,26 +22,28 @@ from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.windows import Tumbling
-from fluvial.engine.accumulators import Accumulators
-from fluvial.engine.layout import CLOSE, ROW, STEP
-from fluvial.engine.session_windows import SessionWindows
-from fluvial.engine.tape import Tape
 from fluvial.errors import SchemaError
 from fluvial.plan.graph import Catalog
-from fluvial.plan.pipeline_steps import JoinStep
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.format import block_hashes
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, blocks_of
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
-from fluvial.stream_apps.operators.copy.repartition import copy_events
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.join.matching import join_events, left_events, right_events
-from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
+from fluvial.stream_apps.pipelines import aggregates
+from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates, state_column
+from fluvial.stream_apps.pipelines.declare.windows import Tumbling
+from fluvial.stream_apps.pipelines.engine.accumulators import Accumulators
+from fluvial.stream_apps.pipelines.engine.layout import CLOSE, ROW, STEP
+from fluvial.stream_apps.pipelines.engine.session_windows import SessionWindows
+from fluvial.stream_apps.pipelines.engine.tape import Tape
+from fluvial.stream_apps.pipelines.operators.copy.repartition import copy_events
+from fluvial.stream_apps.pipelines.operators.join.matching import join_events, left_events, right_events
+from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.plan.steps import JoinStep
+from fluvial.stream_apps.pipelines.repair.ranges import compile_search
 from fluvial.stream_apps.placement import Partitioning, key_fields
-from fluvial.stream_apps.repair.ranges import compile_search
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.transport.fetch import compile_kernels

@@ -10,9 +10,9 @@ from faust.types import TP
 from fluvial.columnar.records import Longs, Spans
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
-from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.repair.protocol import Correction
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.pipelines.repair.protocol import Correction
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.planned import ViewStep

@@ -26,9 +26,9 @@ SECTIONS = {
     "fluvial.library": "Library",
     "fluvial.query": "Library",
     "": "Declarations",
-    "fluvial.declare.windows": "Windows",
-    "fluvial.aggregates": "Aggregates",
-    "fluvial.declare.alert_rules": "Alert rules",
+    "fluvial.stream_apps.pipelines.declare.windows": "Windows",
+    "fluvial.stream_apps.pipelines.aggregates": "Aggregates",
+    "fluvial.stream_apps.pipelines.declare.alert_rules": "Alert rules",
     "fluvial.client": "Clients of the gateway",
 }
 # Their `__all__` is public too.

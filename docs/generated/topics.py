@@ -6,11 +6,11 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fluvial.avro.schema import SCHEMA_DIR, load_schema
-from fluvial.declare.alert_rules import AlertRule, Silence
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import format_duration
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 
 from . import NOTE, cell

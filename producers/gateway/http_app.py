@@ -23,7 +23,6 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 from starlette.routing import Route
 
-from fluvial.declare.lookups import TOPIC_PREFIX
 from fluvial.diagnostics.metrics import READY, ServiceCollector, gauge, new_registry, render
 from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.producers.convert.mapping import PayloadMapping
@@ -49,6 +48,7 @@ from fluvial.producers.gateway.ingest import (
     UnknownFormatError,
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
+from fluvial.stream_apps.pipelines.declare.lookups import TOPIC_PREFIX
 from fluvial.web.keys import Grant
 
 log = logging.getLogger(__name__)

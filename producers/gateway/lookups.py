@@ -7,14 +7,14 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SchemaSource
 from fluvial.columnar.records import Column, Spans
-from fluvial.declare.lookups import VALID_FROM, Lookup
 from fluvial.plan.graph import Catalog
-from fluvial.plan.row_schemas import version_schema
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.validation import CachedSchemas, EventValidator, ValidatedBatch
 from fluvial.producers.lookup_versions import complete_versions, new_record_keys, version_fields, version_privacy
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.declare.lookups import VALID_FROM, Lookup
+from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
 
 
 class VersionValidator(EventValidator):

@@ -14,7 +14,7 @@ sys.meta_path.insert(0, ReleasedModuleImporter())
 
 # Loaded when first used: a device that only needs the client must not wait for the rest.
 _EXPORTS = {
-    "fluvial.aggregates": (
+    "fluvial.stream_apps.pipelines.aggregates": (
         "Aggregate",
         "Count",
         "Distinct",
@@ -38,16 +38,22 @@ _EXPORTS = {
     "fluvial.client": ("AsyncClient", "Client"),
     "fluvial.library": ("Fluvial", "InvalidEventsError"),
     "fluvial.query": ("TimeRange",),
-    "fluvial.declare.alert_rules": ("AlertRule", "RateOfChange", "Silence", "Threshold", "ZScore"),
+    "fluvial.stream_apps.pipelines.declare.alert_rules": (
+        "AlertRule",
+        "RateOfChange",
+        "Silence",
+        "Threshold",
+        "ZScore",
+    ),
     "fluvial.declare.external": ("External",),
-    "fluvial.declare.functions": ("Computed", "Events"),
-    "fluvial.declare.joins": ("Join",),
-    "fluvial.declare.lookups": ("Lookup",),
+    "fluvial.stream_apps.pipelines.declare.functions": ("Computed", "Events"),
+    "fluvial.stream_apps.pipelines.declare.joins": ("Join",),
+    "fluvial.stream_apps.pipelines.declare.lookups": ("Lookup",),
     "fluvial.declare.declaration": ("Declaration",),
-    "fluvial.declare.pipelines": ("Pipeline", "Rekey"),
+    "fluvial.stream_apps.pipelines.declare.pipelines": ("Pipeline", "Rekey"),
     "fluvial.declare.tables": ("Table",),
     "fluvial.declare.topics": ("Topic",),
-    "fluvial.declare.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
+    "fluvial.stream_apps.pipelines.declare.windows": ("Calendar", "Hopping", "Latest", "Session", "Tumbling"),
 }
 _MODULE_OF = {name: module for module, names in _EXPORTS.items() for name in names}
 
@@ -98,7 +104,15 @@ __all__ = [
 ]
 
 if TYPE_CHECKING:
-    from fluvial.aggregates import (
+    from fluvial.client import AsyncClient, Client
+    from fluvial.declare.declaration import Declaration
+    from fluvial.declare.external import External
+    from fluvial.declare.tables import Table
+    from fluvial.declare.topics import Topic
+    from fluvial.library import Fluvial as Fluvial
+    from fluvial.library import InvalidEventsError as InvalidEventsError
+    from fluvial.query import TimeRange as TimeRange
+    from fluvial.stream_apps.pipelines.aggregates import (
         Aggregate,
         Count,
         Distinct,
@@ -119,20 +133,12 @@ if TYPE_CHECKING:
         TimeWeightedMean,
         Top,
     )
-    from fluvial.client import AsyncClient, Client
-    from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
-    from fluvial.declare.declaration import Declaration
-    from fluvial.declare.external import External
-    from fluvial.declare.functions import Computed, Events
-    from fluvial.declare.joins import Join
-    from fluvial.declare.lookups import Lookup
-    from fluvial.declare.pipelines import Pipeline, Rekey
-    from fluvial.declare.tables import Table
-    from fluvial.declare.topics import Topic
-    from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
-    from fluvial.library import Fluvial as Fluvial
-    from fluvial.library import InvalidEventsError as InvalidEventsError
-    from fluvial.query import TimeRange as TimeRange
+    from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
+    from fluvial.stream_apps.pipelines.declare.functions import Computed, Events
+    from fluvial.stream_apps.pipelines.declare.joins import Join
+    from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+    from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
+    from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
 
 
 def __getattr__(name: str) -> Any:

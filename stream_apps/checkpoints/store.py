@@ -36,7 +36,6 @@ from typing import Any, NamedTuple, TypeVar
 from numpy.typing import NDArray
 
 from fluvial.diagnostics import failpoints
-from fluvial.engine.released_checkpoints import RELEASED_CLOCKS
 from fluvial.errors import CheckpointError, PublishError, TransportError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
@@ -62,6 +61,7 @@ from fluvial.stream_apps.checkpoints.segments import (
     write_keys,
 )
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, blocks_of
+from fluvial.stream_apps.pipelines.engine.released_checkpoints import RELEASED_CLOCKS
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 

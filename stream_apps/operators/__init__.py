@@ -1,1 +1,1 @@
-"""The operators of a stage: functions, aggregations, repartitions and alerts."""
+"""The protocol between a stage and its operators, which `views` and `pipelines` implement."""

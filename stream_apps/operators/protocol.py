@@ -26,14 +26,14 @@ from numpy.typing import NDArray
 
 from fluvial.columnar.records import I64, Column, Mask, RecordColumns, Spans
 from fluvial.diagnostics.metrics import MetricSpec
-from fluvial.engine.windows import Aggregated
 from fluvial.plan.digests import Fingerprint
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.flush import Flush
+from fluvial.stream_apps.pipelines.engine.windows import Aggregated
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.validation import Rejection
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.dead_letters import DeadLetter
@@ -41,8 +41,8 @@ from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import ProducerRecord
 
 if TYPE_CHECKING:
-    from fluvial.stream_apps.operators.lookup.enrichment import Lookups
-    from fluvial.stream_apps.repair.protocol import Repairs
+    from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
+    from fluvial.stream_apps.pipelines.repair.protocol import Repairs
 
 Arrays = Mapping[str, NDArray[Any]]
 

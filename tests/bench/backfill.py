@@ -28,9 +28,9 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import load_schema
 from fluvial.columnar.arrow_columns import spans_from_arrow
-from fluvial.correct.replay.arrow_rows import as_columns
 from fluvial.declare.topics import READINGS
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns
 from fluvial.transport.publisher import Publisher
 
 WARM_UP_EVENTS_PER_SENSOR = 500

@@ -8,9 +8,9 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.columnar.records import I64
-from fluvial.correct.replay.arrow_rows import result_table
 from fluvial.declare.durations import HOUR_MS
 from fluvial.producers.simulation import SimulationRequest, plan_simulation
+from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 
 START = "2026-06-01T06:00:00Z"
 # The readings of a sensor in two and three quarter hours.

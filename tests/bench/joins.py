@@ -23,11 +23,11 @@ from fluvial.columnar.columns import doubles, longs, repeat_text
 from fluvial.columnar.keys import as_key_text, record_keys
 from fluvial.columnar.records import I64, Column, Spans, take
 from fluvial.columnar.strings import joined
-from fluvial.correct.replay.arrow_rows import result_table
 from fluvial.plan.graph import Catalog
 from fluvial.producers.simulation import random_generator
 from fluvial.producers.ticks import partition_tick
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 from fluvial.transport.publisher import Publisher
 
 START_MS = 1_780_293_600_000  # 2026-06-01T06:00:00Z

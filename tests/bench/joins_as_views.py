@@ -23,16 +23,16 @@ from fluvial import Count, Declaration, Lookup, Pipeline, Sum, Topic, Tumbling
 from fluvial.avro.encoder import Encoder
 from fluvial.columnar.keys import record_keys
 from fluvial.columnar.records import RecordColumns
-from fluvial.correct.replay.arrow_rows import as_columns, plain_table, result_table
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import partition_tick
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, blocks_of
 from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.lookup.enrichment import Lookups
-from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
+from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
+from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns, plain_table, result_table
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.testing.memory import ANY_TIME_MS, Deployment

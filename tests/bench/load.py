@@ -15,10 +15,10 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.columnar.records import Column, Spans
-from fluvial.correct.replay.arrow_rows import result_table
 from fluvial.plan.graph import Catalog
 from fluvial.provision.topics import ensure_topics, topic_specs
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher
 

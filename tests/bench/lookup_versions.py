@@ -5,10 +5,10 @@ import numpy as np
 import pyarrow as pa
 from workloads import SENSORS
 
-from fluvial.declare.lookups import DELETED, VALID_FROM
-from fluvial.lookups.storing import store_versions
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.declare.lookups import DELETED, VALID_FROM
+from fluvial.stream_apps.pipelines.lookups.storing import store_versions
 
 KEYS, BUILDINGS = 1_000_000, 5_000
 

@@ -31,7 +31,7 @@ from fluvial.run.repair import DeferredLog
 from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings, load_settings
-from fluvial.stream_apps.tasks.pipelines import PipelineTasks
+from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import Publisher

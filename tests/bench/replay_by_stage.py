@@ -17,13 +17,13 @@ import numpy as np
 from fluvial import Count, Declaration, Hopping, Increase, Pipeline, Session, Sum, Tumbling
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import Column, RecordColumns, take_columns
-from fluvial.correct.replay.drivers.choice import new_driver
-from fluvial.correct.replay.drivers.task import ReplayTask
-from fluvial.correct.replay.ranges import Lateness, WindowRange
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.stream_apps.repair.offline import run_repairs
-from fluvial.stream_apps.repair.slices import Surroundings
+from fluvial.stream_apps.pipelines.repair.offline import run_repairs
+from fluvial.stream_apps.pipelines.repair.slices import Surroundings
+from fluvial.stream_apps.pipelines.replay.drivers.choice import new_driver
+from fluvial.stream_apps.pipelines.replay.drivers.task import ReplayTask
+from fluvial.stream_apps.pipelines.replay.ranges import Lateness, WindowRange
 from fluvial.transport.messages import columns_of
 from support.engine import rows_of
 from support.stages import Stages

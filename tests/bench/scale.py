@@ -34,7 +34,7 @@ from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
 from fluvial.stream_apps.operators.batch import StageBatch
-from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
+from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.shipped import SENSOR_HOUR, SENSOR_MINUTE, SITE_DAY
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.connection import librdkafka_config

@@ -4,12 +4,22 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal
 
-from fluvial.aggregates import Count, Increase, Last, Max, Mean, Min, Quantile, StdDev, TimeWeightedMean
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Computed
-from fluvial.declare.windows import Hopping, Session
 from fluvial.plan.graph import Catalog
+from fluvial.stream_apps.pipelines.aggregates import (
+    Count,
+    Increase,
+    Last,
+    Max,
+    Mean,
+    Min,
+    Quantile,
+    StdDev,
+    TimeWeightedMean,
+)
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.declare.pipelines import Computed
+from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 
 _MEASURES = replace(SENSOR_MINUTE, event="bench.Measures", source="bench.measures")

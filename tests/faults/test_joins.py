@@ -13,8 +13,8 @@ from confluent_kafka import Producer
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter
 from fluvial.cassandra import connected
+from fluvial.stream_apps.pipelines.oracle.comparison import TableReader
 from fluvial.transport.connection import librdkafka_config
-from fluvial.verify.oracle.comparison import TableReader
 from support import joins
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment

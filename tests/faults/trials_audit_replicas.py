@@ -14,9 +14,9 @@ from fluvial.cluster import LocalCluster
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import AuditError
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.pipelines.oracle.comparison import NODE_LOCAL
 from fluvial.verify.audit.auditor import Audit, Auditor, views
 from fluvial.verify.audit.options import RowAuditOptions
-from fluvial.verify.oracle.comparison import NODE_LOCAL
 from support.deployment import BASE, MINUTE, Deployment, deployment, sample_records
 
 pytestmark = [

@@ -39,7 +39,7 @@ MINUTES = 20
 DECLARATION_TEMPLATE = """
 from dataclasses import replace
 from pathlib import Path
-from fluvial.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold
 from fluvial.declare.declaration import Declaration
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 

@@ -10,7 +10,7 @@ from fluvial.cassandra import connected
 from fluvial.cluster import ClusterSpec
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.sinks.writer import CassandraWriter
-from fluvial.verify.oracle.comparison import NODE_LOCAL
+from fluvial.stream_apps.pipelines.oracle.comparison import NODE_LOCAL
 from support.bulk_loads import ROWS, create_random_table
 from support.servers import own_cluster, unique_keyspace
 

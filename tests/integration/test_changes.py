@@ -20,9 +20,9 @@ from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
-from fluvial.verify.oracle.comparison import read_table
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import MINUTE, READING, configured, separate_deployment
 from support.sql import differences, query

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
+from fluvial.stream_apps.pipelines.oracle.comparison import as_table, compare, identity, read_table
+from fluvial.stream_apps.pipelines.oracle.from_kafka import registry
+from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Row, run
 from fluvial.transport.groups import GroupProgress
-from fluvial.verify.oracle.batch import batch_rows
-from fluvial.verify.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.verify.oracle.from_kafka import registry
-from fluvial.verify.oracle.oracle import OracleResult, Row, run
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.kafka_oracle import partitions_of, read_partition

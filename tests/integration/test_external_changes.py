@@ -15,10 +15,10 @@ from fluvial.producers.external.names import copier_id, position_topic
 from fluvial.producers.external.positions import read_position
 from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.messages import write_records
 from fluvial.transport.transactions import TransactionalPublisher
-from fluvial.verify.oracle.comparison import read_table
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import configured, separate_deployment
 from support.external import NOON_MS, schema_with

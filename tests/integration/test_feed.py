@@ -17,7 +17,7 @@ from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.provision.deployment import provision
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.verify.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
+from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from support.commands import Commands, environment
 from support.feed_servers import FeedFault, jetstream_server, recorded_commits
 from support.transport import ends

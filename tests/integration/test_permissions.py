@@ -50,7 +50,7 @@ PREFIX = "team-a."
 READINGS = f"{PREFIX}iot.readings"
 RULES = """
 from pathlib import Path
-from fluvial.declare.alert_rules import AlertRule, Threshold
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Threshold
 from fluvial.declare.declaration import Declaration
 
 DECLARATION = Declaration((), Path(__file__).parent, alerts=(AlertRule("hot", "sensor_minute", Threshold(above=90.0), "mean"),))

@@ -15,15 +15,15 @@ from fluvial.avro.schema import UnknownSchemaError
 from fluvial.cassandra import connected
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
-from fluvial.declare.windows import Tumbling
 from fluvial.errors import SchemaError
 from fluvial.plan.graph import Catalog
 from fluvial.provision import Finding, ProvisioningReport
 from fluvial.provision.deployment import provision
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import RegistrySettings, Settings
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Tumbling
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.erased import ERASED_TOPIC
 from support.servers import drop_keyspace

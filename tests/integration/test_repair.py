@@ -19,10 +19,10 @@ from fluvial.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from fluvial.verify.audit.ledger import read_ledger
-from fluvial.verify.oracle.comparison import read_table
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.waiting import until

@@ -12,22 +12,22 @@ import pytest
 from fluvial.archive.reader import archived_partitions, read_archive
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.correct.replay import forgetting, groups
-from fluvial.correct.replay.plan import ReplayRequest
-from fluvial.correct.replay.run import ReplayRun, ReplaySummary
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
 from fluvial.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
+from fluvial.stream_apps.pipelines.oracle.comparison import identity, read_table
+from fluvial.stream_apps.pipelines.oracle.from_kafka import registry
+from fluvial.stream_apps.pipelines.oracle.oracle import Row
+from fluvial.stream_apps.pipelines.replay import forgetting, groups
+from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
+from fluvial.stream_apps.pipelines.replay.run import ReplayRun, ReplaySummary
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.verify.oracle.comparison import identity, read_table
-from fluvial.verify.oracle.from_kafka import registry
-from fluvial.verify.oracle.oracle import Row
 from support.commands import Commands, environment
 from support.deployment import configured
 from support.kafka_oracle import run_oracle
@@ -211,7 +211,7 @@ def test_replay_includes_late_events_and_changes_no_other_rows(
     assert deployment.table() == before
     # From here on like a large replay: in groups of partitions, with the rows in a file.
     for limit in ("groups.GROUP_OFFSETS", "spool.SPOOL_BYTES", "table_scan.BATCH_ROWS"):
-        monkeypatch.setattr(f"fluvial.correct.replay.{limit}", 1)
+        monkeypatch.setattr(f"fluvial.stream_apps.pipelines.replay.{limit}", 1)
     summary = deployment.replay(begin=begin, end=end)
     assert summary.in_table is True
     assert (summary.tally, summary.counts) == (dry.tally, dry.counts)

@@ -14,10 +14,10 @@ import pytest
 from fluvial.cassandra import connected
 from fluvial.correct.erase import Erasure
 from fluvial.correct.erase import run as erasure_run
-from fluvial.correct.replay.writing import RowWriter
 from fluvial.log.replays import ReplayRecords
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.replay.writing import RowWriter
 from support.commands import Commands, environment
 from support.deployment import BASE, MINUTE, Deployment, configured, deployment, reading_record
 from support.waiting import until

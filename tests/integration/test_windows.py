@@ -19,9 +19,9 @@ from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.verify.oracle.comparison import read_table
 from support.api import ROWS, served
 from support.commands import Commands, environment
 from support.deployment import READING, configured

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from support.sql import Row, differences, query
 
 # The shop reads the topics of other systems and joins them, which have trials of their own.

@@ -15,14 +15,10 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
 from fluvial.cassandra import connected
 from fluvial.columnar.records import RowError
-from fluvial.correct.replay.plan import ReplayRequest
-from fluvial.correct.replay.run import ReplayRun
 from fluvial.dead_letters.inspection import records_of
 from fluvial.dead_letters.letters import RecordId, StoredDeadLetter
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
-from fluvial.declare.windows import Session
 from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.provision.tables import ensure_keyspace, ensure_table, migrations_in, statements, table_spec
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
@@ -30,6 +26,10 @@ from fluvial.run.lifecycle import run_apps
 from fluvial.run.together import run_until_caught_up
 from fluvial.run.worker import build_worker
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Session
+from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
+from fluvial.stream_apps.pipelines.replay.run import ReplayRun
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.dead_letters import dead_letters

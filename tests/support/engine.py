@@ -6,13 +6,13 @@ from typing import Any
 import numpy as np
 
 from fluvial.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
-from fluvial.engine import layout as k
-from fluvial.engine.windows import Aggregation
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.operators.batch import StageBatch
-from fluvial.stream_apps.operators.functions import apply_functions
-from fluvial.verify.oracle.oracle import Record
+from fluvial.stream_apps.pipelines.engine import layout as k
+from fluvial.stream_apps.pipelines.engine.windows import Aggregation
+from fluvial.stream_apps.pipelines.operators.functions import apply_functions
+from fluvial.stream_apps.pipelines.oracle.oracle import Record
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 KINDS = {"event": k.EVENT, "tick": k.PARTITION_TICK, "keyed_tick": k.KEYED_TICK}
 

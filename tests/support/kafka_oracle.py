@@ -2,9 +2,9 @@
 
 from confluent_kafka import Consumer
 
-from fluvial.plan.planned import PlannedPipeline
-from fluvial.verify.oracle.from_kafka import Schema, SchemaById, decode_message, read_messages
-from fluvial.verify.oracle.oracle import OracleResult, Record, run
+from fluvial.stream_apps.pipelines.oracle.from_kafka import Schema, SchemaById, decode_message, read_messages
+from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Record, run
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 
 def run_oracle(

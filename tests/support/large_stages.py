@@ -8,7 +8,7 @@ from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_str
 from fluvial.columnar.records import EventColumns
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.operators.batch import StageBatch
-from fluvial.stream_apps.operators.windows.in_stage import aggregations_of
+from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from support.shipped import SENSOR_MINUTE

@@ -4,7 +4,7 @@ from typing import Any
 
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.settings import Settings
-from fluvial.verify.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
+from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from support.transport import ends
 
 READINGS = "iot.readings"

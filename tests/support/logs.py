@@ -13,7 +13,9 @@ from typing import Any, Literal, TypeVar
 import numpy as np
 from hypothesis import strategies as st
 
-from fluvial.aggregates import (
+from fluvial.declare.durations import HOUR_MS
+from fluvial.declare.tables import Table
+from fluvial.stream_apps.pipelines.aggregates import (
     Count,
     Distinct,
     First,
@@ -30,14 +32,12 @@ from fluvial.aggregates import (
     TimeWeightedMean,
     Top,
 )
-from fluvial.declare.durations import HOUR_MS
-from fluvial.declare.functions import Computed, EventFunction
-from fluvial.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY
-from fluvial.declare.tables import Table
-from fluvial.declare.windows import Calendar, Hopping, Session, Tumbling, Window
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.verify.oracle.oracle import Record
-from fluvial.verify.oracle.windows import covering
+from fluvial.stream_apps.pipelines.declare.functions import Computed, EventFunction
+from fluvial.stream_apps.pipelines.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY
+from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
+from fluvial.stream_apps.pipelines.oracle.oracle import Record
+from fluvial.stream_apps.pipelines.oracle.windows import covering
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from support.aggregates import LeastExcess, Rises, Second, WeightedMean
 
 MAX_AHEAD_MS = 300_000

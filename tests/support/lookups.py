@@ -13,11 +13,11 @@ from fluvial.cassandra import connected
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.operators.lookup.enrichment import mark_record
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.operators.windows.in_stage import lacks_versions
+from fluvial.stream_apps.pipelines.operators.lookup.enrichment import mark_record
+from fluvial.stream_apps.pipelines.operators.windows.in_stage import lacks_versions
+from fluvial.stream_apps.pipelines.oracle.comparison import TableReader
 from fluvial.testing.memory import _primary_key, _rows, append_versions, lookups_in_memory
-from fluvial.verify.oracle.comparison import TableReader
 from support import sql
 from support.commands import Commands, environment
 from support.deployment import configured

@@ -15,10 +15,10 @@ from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.repair.corrections import CorrectionEncoder
-from fluvial.stream_apps.repair.offline import answer_requests
-from fluvial.stream_apps.repair.protocol import Correction, Job, Outcome, Repairs
-from fluvial.stream_apps.repair.slices import Offsets, StartRange, Surroundings
+from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder
+from fluvial.stream_apps.pipelines.repair.offline import answer_requests
+from fluvial.stream_apps.pipelines.repair.protocol import Correction, Job, Outcome, Repairs
+from fluvial.stream_apps.pipelines.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker, _primary_key, _rows
 from fluvial.transport.messages import PlainRecord, columns_of

@@ -12,13 +12,13 @@ from fluvial.avro.schema import StaticSchemas
 from fluvial.cassandra import connect, connected
 from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
 from fluvial.columnar.records import Column, RecordColumns, RowError
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import migrations_in, statements
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import TableTarget
 from fluvial.stream_apps.encoding import encode_deletions
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.messages import PlainRecord, columns_of

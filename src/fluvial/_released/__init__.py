@@ -12,10 +12,11 @@ from types import ModuleType
 
 # The current name of each released module or package.
 CURRENT_MODULES = {
+    "fluvial.aggregates": "fluvial.stream_apps.pipelines.aggregates",
     "fluvial.kernel_cache": "fluvial.compiling.kernel_cache",
     "fluvial.metrics": "fluvial.diagnostics.metrics",
     "fluvial.producers.privacy": "fluvial.producers.convert.privacy",
-    "fluvial.schemas.alert_rules": "fluvial.declare.alert_rules",
+    "fluvial.schemas.alert_rules": "fluvial.stream_apps.pipelines.declare.alert_rules",
     "fluvial.schemas.avro": "fluvial.avro.schema",
     "fluvial.schemas.catalog": "fluvial.plan.graph",
     "fluvial.schemas.declarations": "fluvial._released.declarations",

@@ -1,11 +1,11 @@
-"""Released import path of `fluvial.declare.pipelines`."""
+"""Released import path of `fluvial.stream_apps.pipelines.declare.pipelines`."""
 
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
-from fluvial.declare.functions import Computed, Events
-from fluvial.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Pipeline, Rekey
 from fluvial.declare.tables import Table
-from fluvial.declare.windows import Hopping, Session, Tumbling, Window
+from fluvial.stream_apps.pipelines.declare.functions import Computed, Events
+from fluvial.stream_apps.pipelines.declare.pipelines import AGGREGATES, UPSTREAM_IDENTITY, Pipeline, Rekey
+from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session, Tumbling, Window
 
 __all__ = [
     "AGGREGATES",

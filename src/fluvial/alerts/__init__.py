@@ -1,1 +1,1 @@
-"""Alerts on data: check them against the rows, and deliver them to a webhook."""
+"""Reads stored alerts, and delivers new ones to a webhook."""

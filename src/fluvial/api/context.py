@@ -24,9 +24,9 @@ from fluvial.api.parameters import CursorSigner, Limits
 from fluvial.api.problems import ApiError
 from fluvial.api.reader import ApiReader
 from fluvial.api.statements import StatementRunner
-from fluvial.declare.windows import Window
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import counter, gauge, histogram
+from fluvial.stream_apps.pipelines.declare.windows import Window
 
 T = TypeVar("T")
 ReadinessCheck = Callable[[], Awaitable[str | None]]

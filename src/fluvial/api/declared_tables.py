@@ -5,7 +5,9 @@ from typing import Literal
 
 from pydantic import BaseModel, Field
 
-from fluvial.aggregates import (
+from fluvial.declare.durations import DAY_MS
+from fluvial.plan.plans import lineage
+from fluvial.stream_apps.pipelines.aggregates import (
     Aggregate,
     Count,
     Distinct,
@@ -22,10 +24,8 @@ from fluvial.aggregates import (
     TimeWeightedMean,
     Top,
 )
-from fluvial.declare.durations import DAY_MS
-from fluvial.plan.fingerprints import digest_of
-from fluvial.plan.planned import PlannedPipeline
-from fluvial.plan.plans import lineage
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 Role = Literal["count", "amount", "mean", "least", "greatest", "value", "ranking", "other"]
 WindowKind = Literal["tiling", "overlapping", "session", "latest", "event"]

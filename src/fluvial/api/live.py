@@ -30,10 +30,10 @@ from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns, ta
 from fluvial.errors import TransportError
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import key_text
 from fluvial.query.plan import limited
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.results.layout import GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deletions import blank_fields, is_deletion

@@ -22,11 +22,11 @@ from pydantic import BaseModel, ConfigDict, Field
 from fluvial.api.formats import Format
 from fluvial.api.problems import ApiError
 from fluvial.declare.calendars import load_zone
-from fluvial.declare.windows import Window
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import parse_time
 from fluvial.query import QueryError, TimeRange, iso, parse_key
 from fluvial.query.fill import Method
+from fluvial.stream_apps.pipelines.declare.windows import Window
 
 # The values of clustering columns may be long; servers accept URLs of this length.
 MAX_LENGTH = 16_384

@@ -29,13 +29,13 @@ from fluvial.api.problems import ApiError
 from fluvial.api.reader import ApiReader
 from fluvial.columnar.arrow import KeyTextError
 from fluvial.declare.calendars import load_zone
-from fluvial.declare.windows import AlignedWindow, Window
 from fluvial.errors import FluvialError
 from fluvial.output.tabular import in_zone
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
 from fluvial.query.fill import Fill, FillingReader, filled_table, parse_fill, seen_in_catalogue
 from fluvial.query.plan import NoAnswerError, QueryTooLargeError, parse_keys
+from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow, Window
 
 # Columns that are also read, to determine whether the response can still change.
 _SETTLED = ("window_end", "final")

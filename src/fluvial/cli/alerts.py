@@ -97,9 +97,9 @@ def check(
     """
     import asyncio
 
-    from fluvial.alerts.check import WrongAlert, check_alerts, request_corrections
     from fluvial.alerts.stored import time_range
     from fluvial.cassandra import connected
+    from fluvial.stream_apps.pipelines.alerts.check import WrongAlert, check_alerts, request_corrections
 
     settings, catalog = settings_and_catalog()
     differs, corrections = False, list[WrongAlert]()

@@ -18,9 +18,9 @@ from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
+    from fluvial.stream_apps.pipelines.oracle.comparison import RowDifference
     from fluvial.verify.audit.auditor import Audit, AuditedRows
     from fluvial.verify.audit.ledger import LedgerLine
-    from fluvial.verify.oracle.comparison import RowDifference
 
 WRONG, UNKNOWN = 1, 2
 SINK_SECONDS = 30.0

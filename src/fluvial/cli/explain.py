@@ -12,7 +12,7 @@ from fluvial.output.text_tables import aligned_lines
 if TYPE_CHECKING:
     from fluvial.declare.topics import Topic
     from fluvial.plan.graph import Catalog
-    from fluvial.plan.planned import PlannedPipeline
+    from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 
 def register(app: typer.Typer) -> None:

@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from fluvial.declare.windows import Window
     from fluvial.query import Query, QueryTable
     from fluvial.settings import Settings
+    from fluvial.stream_apps.pipelines.declare.windows import Window
 
 
 def any_path(given: str | Path) -> Path:

@@ -41,9 +41,9 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from fluvial.declare.windows import Window
     from fluvial.query import Query, QueryTable
     from fluvial.settings import Settings
+    from fluvial.stream_apps.pipelines.declare.windows import Window
 
 Format = Literal["table", "csv", "spreadsheet", "json", "parquet", "arrow"]
 _BY_SUFFIX: "dict[str, Format]" = {
@@ -242,8 +242,8 @@ def _read_batches(
 
     if not request.fill:
         return read_batches(session, query)
-    from fluvial.declare.windows import AlignedWindow
     from fluvial.query.fill import FillingReader, parse_fill, seen_in_catalogue
+    from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
 
     table = query.table
     fill = parse_fill(table, window if isinstance(window, AlignedWindow) else None, request.fill, request.max_age)

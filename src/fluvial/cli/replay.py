@@ -12,10 +12,10 @@ from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
 
 if TYPE_CHECKING:
-    from fluvial.correct.replay.plan import ReplayPlan
-    from fluvial.correct.replay.ranges import Lateness
-    from fluvial.correct.replay.run import ReplaySummary
-    from fluvial.correct.replay.side_comparison import SideTableComparison
+    from fluvial.stream_apps.pipelines.replay.plan import ReplayPlan
+    from fluvial.stream_apps.pipelines.replay.ranges import Lateness
+    from fluvial.stream_apps.pipelines.replay.run import ReplaySummary
+    from fluvial.stream_apps.pipelines.replay.side_comparison import SideTableComparison
 
 # The rows are published, but no sink has written them.
 EXIT_NOT_IN_TABLE = 3
@@ -81,12 +81,12 @@ def replay(
     """
     import asyncio
 
-    from fluvial.correct.replay.plan import ReplayRequest
-    from fluvial.correct.replay.run import ReplayRun
     from fluvial.diagnostics.progress import ProgressMetrics
     from fluvial.log.replays import ReplayError
     from fluvial.monitoring.health import monitored
     from fluvial.stream_apps.loading import load_catalog
+    from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
+    from fluvial.stream_apps.pipelines.replay.run import ReplayRun
 
     if start is None and not resume:
         raise ReplayError("--from is missing", hint=f"for example `fluvial replay {pipeline} --from -1d --dry-run`")
@@ -207,7 +207,7 @@ def compare(
 
     Example: fluvial compare sensor_minute fixed
     """
-    from fluvial.correct.replay.side_tables import drop_side_table
+    from fluvial.stream_apps.pipelines.replay.side_tables import drop_side_table
 
     settings = settings_for({})
     found = _compared(table, suffix, start, end)
@@ -241,8 +241,8 @@ def promote(
     """
     import asyncio
 
-    from fluvial.correct.replay.promotion import promote_rows, wait_for_table
-    from fluvial.correct.replay.side_tables import drop_side_table
+    from fluvial.stream_apps.pipelines.replay.promotion import promote_rows, wait_for_table
+    from fluvial.stream_apps.pipelines.replay.side_tables import drop_side_table
 
     settings, catalog = settings_and_catalog()
     settled = dry_run
@@ -271,7 +271,7 @@ def promote(
 
 
 def _compared(table: str, suffix: str, start: str | None, end: str | None) -> "SideTableComparison":
-    from fluvial.correct.replay.side_comparison import compare_side_table
+    from fluvial.stream_apps.pipelines.replay.side_comparison import compare_side_table
 
     now = datetime.now(UTC)
     begin, until = (None if text is None else ms_from_datetime(parse_time(text, now)) for text in (start, end))

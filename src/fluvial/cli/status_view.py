@@ -19,8 +19,8 @@ from fluvial.parsing.timestamps import datetime_from_ms
 if TYPE_CHECKING:
     from fluvial.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.settings import Settings
+    from fluvial.stream_apps.pipelines.audit.repairs import RepairCounts
     from fluvial.stream_apps.views.audit.incomplete import IncompleteView
-    from fluvial.verify.audit.repairs import RepairCounts
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
     if not any(topic.name.endswith(".late") and topic.records for topic in topics):
         return []
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.verify.audit.repairs import read_repairs
+    from fluvial.stream_apps.pipelines.audit.repairs import read_repairs
 
     try:
         return read_repairs(settings, load_catalog(settings))

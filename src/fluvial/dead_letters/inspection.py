@@ -32,7 +32,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.settings import Settings
-from fluvial.stream_apps.operators.selection import find_unusable
+from fluvial.stream_apps.pipelines.operators.selection import find_unusable
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.messages import PlainRecord, columns_of
 

@@ -1,1 +1,1 @@
-"""What users write: topics, windows, pipelines and alert rules. `fluvial.plan` derives the rest."""
+"""What the declarations of both engines consist of: topics, result tables and durations."""

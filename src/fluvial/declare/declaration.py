@@ -5,11 +5,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from fluvial.declare.alert_rules import AlertRule
-from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import PipelineError
 from fluvial.parsing.arguments import CheckedArguments, as_tuple_of
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 
 

@@ -13,8 +13,6 @@ import pyarrow as pa
 
 from fluvial.cassandra import close, connect
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError, PipelineError, ProvisioningError
 from fluvial.library.events import EventData
@@ -29,6 +27,8 @@ from fluvial.query.plan import Order
 from fluvial.settings import Settings, settings_from
 from fluvial.sql import Database
 from fluvial.stream_apps.loading import load_catalog, try_user_code
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.views.rebuild.new_views import check_new_views
 from fluvial.stream_apps.views.results.layout import NULL_KEY
 

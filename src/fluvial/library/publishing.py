@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from fluvial.avro.registry import Registry
 from fluvial.errors import PipelineError
 from fluvial.library.events import EventData, EventRecords, encode_events
-from fluvial.lookups import find_lookup
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import check_private_fields
 from fluvial.producers.event_topics import event_topic
@@ -16,6 +15,7 @@ from fluvial.producers.gateway.lookups import version_validators
 from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import LatestTimes, completion_ticks, event_clock, publish_completion
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.lookups import find_lookup
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.publisher import Publisher
 

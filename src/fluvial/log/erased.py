@@ -1,8 +1,8 @@
 """The erased records that a recomputation ignores."""
 
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import ErasedOffsets, read_erased
 

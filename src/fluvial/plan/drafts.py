@@ -5,20 +5,20 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.defaults import is_default
-from fluvial.declare.joins import Join
-from fluvial.declare.lookups import Lookup
-from fluvial.declare.pipelines import Pipeline, Rekey
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.errors import PipelineError
 from fluvial.plan.checks import check_rekey
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
-from fluvial.plan.record_keys import IsDeployed
-from fluvial.plan.row_schemas import rekeyed_schema
 from fluvial.plan.steps import Step
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
+from fluvial.stream_apps.pipelines.declare.joins import Join
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.plan.record_keys import IsDeployed
+from fluvial.stream_apps.pipelines.plan.row_schemas import rekeyed_schema
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 

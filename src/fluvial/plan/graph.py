@@ -8,16 +8,16 @@ from typing import Any, Literal
 from fluvial.avro.schema import load_schema
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.lookups import Lookup
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.errors import SchemaError
 from fluvial.plan.drafts import GraphDraft
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics, select_pipelines
-from fluvial.plan.record_keys import IsDeployed
-from fluvial.plan.row_schemas import version_schema
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.plan.record_keys import IsDeployed
+from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
@@ -66,7 +66,10 @@ class Catalog:
         *,
         late: Literal["declared", "drop"] = "declared",
     ) -> None:
-        """Plan the declarations. See `fluvial.plan.record_keys` for ``is_deployed``; ``late`` applies to all pipelines."""
+        """Plan the declarations.
+
+        See `fluvial.stream_apps.pipelines.plan.record_keys` for ``is_deployed``; ``late`` applies to all pipelines.
+        """
         self.declarations = tuple(declarations)
         self.kafka = kafka or KafkaSettings()
         graph = GraphDraft(self.declarations, self.kafka, retention_days, is_deployed)

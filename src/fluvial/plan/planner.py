@@ -5,23 +5,23 @@ wrong rows, it raises a `PipelineError`, or a `SchemaError` if it does not match
 """
 
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
-from fluvial.plan.passes.bind_fields import bind_fields
-from fluvial.plan.passes.check_series import check_series
-from fluvial.plan.passes.collect_alerts import collect_alerts
-from fluvial.plan.passes.collect_lookups import collect_lookups
-from fluvial.plan.passes.collect_pipelines import collect_pipelines
-from fluvial.plan.passes.derive_rows import derive_rows
-from fluvial.plan.passes.inherit_identity import inherit_identity
-from fluvial.plan.passes.join_streams import join_streams
-from fluvial.plan.passes.order_pipelines import order_pipelines
-from fluvial.plan.passes.place_copies import place_copies
-from fluvial.plan.passes.place_joins import place_joins
-from fluvial.plan.passes.place_windows import place_windows
-from fluvial.plan.passes.repartition import repartition
-from fluvial.plan.passes.resolve_source import resolve_source
-from fluvial.plan.passes.resolve_topics import resolve_topics
-from fluvial.plan.passes.roll_up import roll_up
-from fluvial.plan.planned import PlannedPipeline
+from fluvial.plan.resolve_topics import resolve_topics
+from fluvial.stream_apps.pipelines.plan.passes.bind_fields import bind_fields
+from fluvial.stream_apps.pipelines.plan.passes.check_series import check_series
+from fluvial.stream_apps.pipelines.plan.passes.collect_alerts import collect_alerts
+from fluvial.stream_apps.pipelines.plan.passes.collect_lookups import collect_lookups
+from fluvial.stream_apps.pipelines.plan.passes.collect_pipelines import collect_pipelines
+from fluvial.stream_apps.pipelines.plan.passes.derive_rows import derive_rows
+from fluvial.stream_apps.pipelines.plan.passes.inherit_identity import inherit_identity
+from fluvial.stream_apps.pipelines.plan.passes.join_streams import join_streams
+from fluvial.stream_apps.pipelines.plan.passes.order_pipelines import order_pipelines
+from fluvial.stream_apps.pipelines.plan.passes.place_copies import place_copies
+from fluvial.stream_apps.pipelines.plan.passes.place_joins import place_joins
+from fluvial.stream_apps.pipelines.plan.passes.place_windows import place_windows
+from fluvial.stream_apps.pipelines.plan.passes.repartition import repartition
+from fluvial.stream_apps.pipelines.plan.passes.resolve_source import resolve_source
+from fluvial.stream_apps.pipelines.plan.passes.roll_up import roll_up
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.plan.passes.collect_tables import collect_tables
 from fluvial.stream_apps.views.plan.passes.derive_view_rows import derive_view_rows
 from fluvial.stream_apps.views.plan.passes.place_views import place_views

@@ -5,14 +5,14 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Self
 
-from fluvial.declare.alert_rules import AlertRule
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX
 from fluvial.errors import PipelineError
 from fluvial.plan.drafts import Placement, Workload
-from fluvial.plan.pipeline_steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, WindowStep
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.planner import STEP_PASSES
 from fluvial.plan.steps import Step
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, WindowStep
 from fluvial.stream_apps.views.plan.planned import PlannedView, ViewStep
 
 

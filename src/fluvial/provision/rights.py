@@ -16,7 +16,6 @@ from confluent_kafka.admin import (
 
 from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.cassandra.names import MARKS_TABLE, protect_name
-from fluvial.declare.lookups import starts_topic
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
 from fluvial.plan.graph import Catalog
@@ -26,8 +25,9 @@ from fluvial.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.query.tables import CATALOGUE, FORMER_CATALOGUE
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.stream_apps.operators.alerts.corrections.messages import has_row_rules
-from fluvial.stream_apps.operators.windows.silent_keys import is_closed_by_ticks
+from fluvial.stream_apps.pipelines.declare.lookups import starts_topic
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import has_row_rules
+from fluvial.stream_apps.pipelines.operators.windows.silent_keys import is_closed_by_ticks
 from fluvial.transport.deployment import deployment_topic
 from fluvial.transport.erased import ERASED_TOPIC
 

@@ -15,10 +15,10 @@ from cassandra.protocol import ConfigurationException
 
 from fluvial.cassandra.names import protect_name
 from fluvial.errors import ProvisioningError
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.provision import Finding, SettingDifference, compared_finding
 from fluvial.query.tables import OWN_NAMES
 from fluvial.settings import CassandraSettings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.transport.deployment import APPLY_HINT

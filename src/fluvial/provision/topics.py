@@ -10,13 +10,13 @@ from typing import Any
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
-from fluvial.declare.lookups import starts_topic
 from fluvial.errors import ProvisioningError, SettingsError
 from fluvial.plan.graph import Catalog, Role
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.producers.external.names import position_topic
 from fluvial.provision import Finding, SettingDifference, compared_finding
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.pipelines.declare.lookups import starts_topic
 from fluvial.transport.admin import RIGHTS_HINT
 from fluvial.transport.dead_letters import WRAPPED_BYTES
 from fluvial.transport.deployment import deployment_topic

@@ -39,7 +39,7 @@ SeenRange = Callable[[str], tuple[int, int]]
 
 
 class Windows(Protocol):
-    """Windows that are the same for all keys: `fluvial.declare.windows.AlignedWindow`."""
+    """Windows that are the same for all keys: `fluvial.stream_apps.pipelines.declare.windows.AlignedWindow`."""
 
     @property
     def step_ms(self) -> int:

@@ -14,16 +14,10 @@ from fluvial.cassandra.names import protect_name
 from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.changes import ChangePlan
 from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed
-from fluvial.correct.rebuild.newest_rows import read_newest_of_several
-from fluvial.correct.rebuild.old_rows import OldRows
 from fluvial.correct.rebuild.progress import RebuildProgress
 from fluvial.correct.rebuild.reach import now_ms
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
-from fluvial.correct.rebuild.replays import EarlierReplay, needs_written_rows, replays_to_repeat
-from fluvial.correct.rebuild.steps import Step, plan_steps
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
-from fluvial.correct.replay.plan import ReplayRequest
-from fluvial.correct.replay.run import ReplayRun
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
@@ -31,7 +25,6 @@ from fluvial.log.bounds import read_logs
 from fluvial.log.sources import TopicSource
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.external.positions import read_positions
 from fluvial.provision.alterations import alter_table, replace_schema
 from fluvial.provision.deployment import provision
@@ -43,6 +36,13 @@ from fluvial.run.sink import build_sink
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.rebuild.newest_rows import read_newest_of_several
+from fluvial.stream_apps.pipelines.rebuild.old_rows import OldRows
+from fluvial.stream_apps.pipelines.rebuild.replays import EarlierReplay, needs_written_rows, replays_to_repeat
+from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
+from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
+from fluvial.stream_apps.pipelines.replay.run import ReplayRun
 from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import admin_client

@@ -18,7 +18,6 @@ from fluvial.avro.registry import Registry
 from fluvial.avro.tables import TableRules
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import EventTopic, event_fields
 from fluvial.producers.files.checks import DataCheck, check_beginnings, check_ordered_files
@@ -34,6 +33,7 @@ from fluvial.producers.files.source_files import ImportFileError, SourceFile
 from fluvial.producers.ticks import BrokerClock, broker_clock, clock_from, completion_ticks, event_clock
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.import_check import ImportCheck
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.connection import bootstrap_servers
 from fluvial.transport.publisher import Publisher

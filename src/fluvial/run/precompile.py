@@ -10,19 +10,14 @@ from uuid import UUID
 
 import numpy as np
 
-from fluvial.aggregates import Count, Max
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.encoder import Encoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.columnar.columns import repeat_text
 from fluvial.columnar.records import RecordColumns, Spans, StringLists
-from fluvial.declare.alert_rules import AlertRule, Silence, Threshold, ZScore
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.external import External
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import Topic
-from fluvial.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
-from fluvial.engine.regions import Regions
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
@@ -31,6 +26,11 @@ from fluvial.query.cells import load
 from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
 from fluvial.sinks.bulk.schema import TableSchema
 from fluvial.sinks.rows import InsertPlan, RowTimestamps, group_keys, row_batches, rows_as_bytes, string_list_cells
+from fluvial.stream_apps.pipelines.aggregates import Count, Max
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence, Threshold, ZScore
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Latest, Session, Tumbling
+from fluvial.stream_apps.pipelines.engine.regions import Regions
 from fluvial.stream_apps.warm_up import compile_all
 from fluvial.transport.partitioner import partition_for
 from fluvial.transport.record_batches import null_value_longs

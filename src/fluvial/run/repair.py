@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
-from fluvial.stream_apps.repair.service import RepairLog
-from fluvial.stream_apps.repair.slices import Offsets, Surroundings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.repair.service import RepairLog
+from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.transport.fetch import FetchedBatch
 
 

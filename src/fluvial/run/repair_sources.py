@@ -18,9 +18,9 @@ from fluvial.log.sources import ArchiveSource, TopicSource
 from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
-from fluvial.stream_apps.repair.slices import Offsets, StartRange, Surroundings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.transport.fetch import FetchedBatch
 

@@ -12,9 +12,7 @@ from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
 from fluvial.log.sources import ArchiveSource, archived_ranges
-from fluvial.lookups.loading import load_started_lookups
 from fluvial.plan.graph import Catalog
-from fluvial.plan.pipeline_steps import JoinInputStep
 from fluvial.plan.plans import TopicPlan
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
@@ -22,6 +20,8 @@ from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, St
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.pipelines.lookups.loading import load_started_lookups
+from fluvial.stream_apps.pipelines.plan.steps import JoinInputStep
 from fluvial.stream_apps.publishing import publish_output
 from fluvial.stream_apps.rebuilds import seed_name, view_generations
 from fluvial.stream_apps.stage import PartitionStage

@@ -13,7 +13,6 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.diagnostics.traces import traced
 from fluvial.monitoring.health import ReadinessCheck, monitored
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.ticks import Ticker
 from fluvial.run.external import Copiers, open_copiers
 from fluvial.run.lifecycle import run_apps, service_metrics
@@ -24,8 +23,9 @@ from fluvial.run.under_traffic import catch_up_under_traffic
 from fluvial.run.worker import building_worker
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
-from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
-from fluvial.stream_apps.tasks.pipelines import PipelineTasks
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
 from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.gaps import AcceptedGaps

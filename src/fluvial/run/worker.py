@@ -12,12 +12,10 @@ from fluvial.avro.encoder import Encoder
 from fluvial.avro.registry import Registry
 from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.correct.rebuild.services import require_deployed
-from fluvial.correct.rebuild.steps import plan_steps
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.diagnostics.logs import set_up_logging
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
-from fluvial.lookups.loading import load_started_lookups
 from fluvial.monitoring.health import monitored
 from fluvial.monitoring.servers import require
 from fluvial.plan.graph import Catalog
@@ -33,11 +31,13 @@ from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.first_offsets import settle_first_offsets
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.operators.alerts.corrections.evaluation import AlertHistory
+from fluvial.stream_apps.pipelines.lookups.loading import load_started_lookups
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import AlertHistory
+from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps
+from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.rebuilds import view_generations
 from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.tasks.pipelines import PipelineTasks
 from fluvial.stream_apps.tasks.split_watch import SplitWarning
 from fluvial.stream_apps.tasks.topic_guard import TopicGuard
 from fluvial.stream_apps.views.tasks import ViewTasks
@@ -192,7 +192,9 @@ def _check_stores(settings: Settings, catalog: Catalog, deployment: DeploymentRe
 
 
 def _alert_history(settings: Settings) -> AlertHistory:
-    from fluvial.alerts.history import StoredHistory  # slow to import, and only needed with alert rules
+    from fluvial.stream_apps.pipelines.alerts.history import (
+        StoredHistory,  # slow to import, and only needed with alert rules
+    )
 
     return StoredHistory(settings)
 

@@ -7,7 +7,6 @@ from itertools import groupby
 import numpy as np
 import pyarrow as pa
 
-from fluvial.declare.windows import AlignedWindow
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import datetime_from_ms
 from fluvial.query import Query, TimeRange, key_text
@@ -19,6 +18,7 @@ from fluvial.sql.results import ResultTable, table_schema
 from fluvial.sql.series import Series, catalogued_series, series_filter
 from fluvial.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.sql.statements import FilledTable
+from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
 
 
 class FilledResultTable(Source):

@@ -10,7 +10,6 @@ import pyarrow as pa
 from fluvial.alerts.stored import TABLE as ALERTS
 from fluvial.columnar.records import I64
 from fluvial.declare.tables import MAX_PARTITION_ROWS
-from fluvial.declare.windows import Window
 from fluvial.query import QueryTable
 from fluvial.query.plan import limited, limits
 from fluvial.query.tables import SHARDS
@@ -19,6 +18,7 @@ from fluvial.sql.demands import Demand
 from fluvial.sql.series import Series, catalogued_series, listed_series, series_filter, spread_series
 from fluvial.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.sql.store import Partitions, Reading, Store
+from fluvial.stream_apps.pipelines.declare.windows import Window
 
 # Up to this number of buckets per key, reading them all is quicker than asking the catalogue which ones exist.
 FEW_BUCKETS = 8

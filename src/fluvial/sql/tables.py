@@ -5,7 +5,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, partial
 
-from fluvial.declare.lookups import Lookup
 from fluvial.plan.graph import Catalog
 from fluvial.query import QueryTable
 from fluvial.settings import Settings
@@ -14,6 +13,7 @@ from fluvial.sql.results import ResultTable
 from fluvial.sql.series import SeriesList
 from fluvial.sql.sources import Source, WholeTable
 from fluvial.sql.store import Store
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 
 SERIES = "series"
 
@@ -75,6 +75,9 @@ def _view_tables(store: Store, table: QueryTable, settings: Settings, catalog: C
 
 
 def _lookup_table(settings: Settings, catalog: Catalog, lookup: Lookup) -> Source:
-    from fluvial.lookups.versions import read_versions, versions_schema  # loads the clients of Kafka and the registry
+    from fluvial.stream_apps.pipelines.lookups.versions import (  # loads the clients of Kafka and the registry
+        read_versions,
+        versions_schema,
+    )
 
     return WholeTable(versions_schema(lookup), partial(read_versions, settings, catalog, lookup.name))

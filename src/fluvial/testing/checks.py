@@ -17,12 +17,17 @@ from uuid import UUID
 from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import lineage, plan_topics
-from fluvial.plan.previews import previews_in
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
+from fluvial.stream_apps.pipelines.oracle.comparison import WRITETIME, as_table, bits, identity
+from fluvial.stream_apps.pipelines.oracle.from_kafka import decode, parse
+from fluvial.stream_apps.pipelines.oracle.oracle import Oracle, OracleResult, Record, Row, run
+from fluvial.stream_apps.pipelines.oracle.previews import with_previews
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.plan.previews import previews_in
 from fluvial.testing.cassandra import RowCells, python_value
 from fluvial.testing.inputs import TopicInput
 from fluvial.testing.loop import Trace
@@ -30,11 +35,6 @@ from fluvial.testing.memory import Deployment, declaration_of, milliseconds
 from fluvial.testing.simulation import PARTITIONS, Message, Simulation, Views, draw_plan
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE
 from fluvial.transport.deletions import DELETED_HEADER
-from fluvial.verify.oracle.batch import batch_rows
-from fluvial.verify.oracle.comparison import WRITETIME, as_table, bits, identity
-from fluvial.verify.oracle.from_kafka import decode, parse
-from fluvial.verify.oracle.oracle import Oracle, OracleResult, Record, Row, run
-from fluvial.verify.oracle.previews import with_previews
 
 # The time to live is in whole seconds, and it is computed when a batch is prepared but starts when the row is written.
 EXPIRY_SECONDS = 12.0

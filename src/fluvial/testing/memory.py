@@ -20,27 +20,27 @@ from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
 from fluvial.declare.alerts import ALERTS_TOPIC, WITHDRAWN
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.lookups import VALID_FROM
-from fluvial.declare.pipelines import Pipeline
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.lookups import find_lookup
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.provision.tables import table_spec
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
-from fluvial.stream_apps.operators.alerts.corrections.evaluation import compute_answers
-from fluvial.stream_apps.operators.alerts.corrections.messages import message_record
-from fluvial.stream_apps.operators.alerts.corrections.service import correctable_operators
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.lookup.enrichment import NO_LOOKUPS, Lookups
-from fluvial.stream_apps.operators.lookup.table import LookupTable
 from fluvial.stream_apps.operators.protocol import StageOutput
-from fluvial.stream_apps.repair.corrections import CorrectionEncoder, Encoded
-from fluvial.stream_apps.repair.offline import run_repairs
-from fluvial.stream_apps.repair.protocol import Correction, EventCorrection
-from fluvial.stream_apps.repair.slices import Offsets, Surroundings
+from fluvial.stream_apps.pipelines.declare.lookups import VALID_FROM
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.lookups import find_lookup
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import compute_answers
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import message_record
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import correctable_operators
+from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
+from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder, Encoded
+from fluvial.stream_apps.pipelines.repair.offline import run_repairs
+from fluvial.stream_apps.pipelines.repair.protocol import Correction, EventCorrection
+from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.warm_up import announced_compilation

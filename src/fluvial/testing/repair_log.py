@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import AsyncGenerator
 
 from fluvial.errors import TransportError
-from fluvial.plan.planned import PlannedPipeline
-from fluvial.stream_apps.repair.slices import Offsets, Surroundings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import SimulatedKafka
 from fluvial.transport.fetch import FetchedBatch, batch_of

@@ -18,7 +18,6 @@ from faust.types import TP
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.errors import PublishError
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.provision.tables import TableSpec, cql_type
 from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
@@ -26,9 +25,10 @@ from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import result_target, view_target
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
-from fluvial.stream_apps.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
 from fluvial.stream_apps.stage_factory import StageFactory
-from fluvial.stream_apps.tasks.pipelines import PipelineTasks
 from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.testing.alert_history import MemoryHistory

@@ -6,10 +6,10 @@ from dataclasses import dataclass, replace
 from typing import NoReturn
 
 from fluvial.avro.schema import load_schema
-from fluvial.declare.lookups import Lookup
 from fluvial.declare.topics import SHIPPED_TOPICS
 from fluvial.plan.drafts import GraphDraft
-from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.declare.options import suggest_name
 from fluvial.stream_apps.views.plan.binding import bind_view

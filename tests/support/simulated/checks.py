@@ -3,15 +3,15 @@
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fluvial.declare.alert_rules import AlertRule, Silence
 from fluvial.declare.alerts import ALERTS_TOPIC
-from fluvial.declare.pipelines import Pipeline
-from fluvial.plan.pipeline_steps import CopyStep
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
+from fluvial.stream_apps.pipelines.oracle.comparison import bits
+from fluvial.stream_apps.pipelines.oracle.oracle import Oracle, Record
+from fluvial.stream_apps.pipelines.plan.steps import CopyStep
 from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import PARTITIONS
-from fluvial.verify.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
-from fluvial.verify.oracle.comparison import bits
-from fluvial.verify.oracle.oracle import Oracle, Record
 from support.alert_rules import silence_records
 
 

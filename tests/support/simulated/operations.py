@@ -15,10 +15,10 @@ from fluvial.avro.schema import DatumWriter
 from fluvial.correct.erase import Erasure
 from fluvial.correct.rebuild.changes import PlanOptions
 from fluvial.correct.rebuild.plan import plan_changes
-from fluvial.correct.replay.plan import ReplayRequest
-from fluvial.correct.replay.run import ReplayRun
 from fluvial.plan.graph import Catalog
 from fluvial.run.applying import Application
+from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
+from fluvial.stream_apps.pipelines.replay.run import ReplayRun
 from fluvial.testing.loop import Trace
 from fluvial.testing.simulation import FAR_MS, Message, Plan, draw_plan
 from support.deployment import READING

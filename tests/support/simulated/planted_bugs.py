@@ -13,10 +13,6 @@ import numpy as np
 from fluvial.columnar.columns import longs
 from fluvial.columnar.records import I64
 from fluvial.declare.durations import DAY_MS
-from fluvial.engine.accumulators.plain import PlainAccumulator
-from fluvial.engine.aligned_windows import AlignedWindows
-from fluvial.engine.layout import ADD, NO_TIME
-from fluvial.engine.windows import Aggregation
 from fluvial.log.versions import MAX_OFFSET
 from fluvial.sinks import app as sink_app
 from fluvial.sinks import rows as sink_rows
@@ -25,15 +21,19 @@ from fluvial.sinks.app import Sink
 from fluvial.sinks.rows import RowTimestamps, group_keys
 from fluvial.stream_apps import worker
 from fluvial.stream_apps.checkpoints.snapshots import stored_field
-from fluvial.stream_apps.operators.alerts.corrections import pending as pending_alerts
-from fluvial.stream_apps.operators.alerts.corrections.pending import PendingCorrections
-from fluvial.stream_apps.operators.alerts.operator import RowRule, SilenceRule
-from fluvial.stream_apps.operators.copy import repartition as rekeying
-from fluvial.stream_apps.operators.windows.previews import Previews
-from fluvial.stream_apps.operators.windows.repair.recompute import WindowRecomputation
-from fluvial.stream_apps.operators.windows.repair.state import WindowRepairs
-from fluvial.stream_apps.repair import corrections
-from fluvial.stream_apps.repair.corrections import CorrectionEncoder
+from fluvial.stream_apps.pipelines.engine.accumulators.plain import PlainAccumulator
+from fluvial.stream_apps.pipelines.engine.aligned_windows import AlignedWindows
+from fluvial.stream_apps.pipelines.engine.layout import ADD, NO_TIME
+from fluvial.stream_apps.pipelines.engine.windows import Aggregation
+from fluvial.stream_apps.pipelines.operators.alerts.corrections import pending as pending_alerts
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.pending import PendingCorrections
+from fluvial.stream_apps.pipelines.operators.alerts.operator import RowRule, SilenceRule
+from fluvial.stream_apps.pipelines.operators.copy import repartition as rekeying
+from fluvial.stream_apps.pipelines.operators.windows.previews import Previews
+from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import WindowRecomputation
+from fluvial.stream_apps.pipelines.operators.windows.repair.state import WindowRepairs
+from fluvial.stream_apps.pipelines.repair import corrections
+from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.alert_history import MemoryHistory

@@ -11,15 +11,15 @@ from typing import Any
 
 from fluvial.avro.schema import load_schema, read_datum
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
+from fluvial.stream_apps.pipelines.oracle.comparison import as_table, compare, identity, read_table
+from fluvial.stream_apps.pipelines.oracle.from_kafka import read_messages, registry
+from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Row
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.verify.audit.ledger import read_ledger
-from fluvial.verify.oracle.batch import batch_rows
-from fluvial.verify.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.verify.oracle.from_kafka import read_messages, registry
-from fluvial.verify.oracle.oracle import OracleResult, Row
 from support.kafka_oracle import partitions_of, read_partition, run_oracle
 from support.trials.load import Journal
 

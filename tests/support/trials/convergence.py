@@ -11,16 +11,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fluvial.alerts.check import check_alerts
 from fluvial.alerts.stored import time_range
 from fluvial.avro.sql_types import SQL_TABLE
 from fluvial.cassandra import connected
 from fluvial.cluster import LocalCluster
-from fluvial.declare.pipelines import Pipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.pipelines.alerts.check import check_alerts
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.oracle.comparison import TableReader
 from fluvial.transport.groups import GroupProgress
-from fluvial.verify.oracle.comparison import TableReader
 from support.all_tables import (
     BACKDATED_BUILDINGS,
     EXAMPLES,

@@ -16,9 +16,9 @@ from fluvial.cluster import LocalCluster
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.verify.audit.ledger import LedgerLine
-from fluvial.verify.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from support.commands import environment
 from support.deployment import configured, create_topics, created_topics, declare, process_topic
 from support.gateway_process import GatewayProcess

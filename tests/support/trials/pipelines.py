@@ -3,9 +3,9 @@
 from dataclasses import dataclass, replace
 
 from fluvial.declare.durations import MINUTE_MS, SECOND_MS
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
-from fluvial.declare.windows import Hopping, Session
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session
 from fluvial.stream_apps.shipped import (
     AUTHOR_SESSIONS,
     HASHTAG_COUNTS,

@@ -9,9 +9,9 @@ import duckdb
 
 from fluvial.api.live import LiveHub, ResultTopics
 from fluvial.avro.registry import Registry
-from fluvial.declare.pipelines import Pipeline
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 
 
 def archived_rows(archive: Path, pipeline: Pipeline) -> list[dict[str, Any]]:

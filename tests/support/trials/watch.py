@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from fluvial.cassandra import close, connect
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Session
 from fluvial.errors import FluvialError
 from fluvial.settings import CassandraSettings, KafkaSettings
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Session
 from fluvial.transport.groups import GroupProgress
 
 POLL_SECONDS = 0.25

@@ -8,7 +8,7 @@ from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.hashing import Interner, hash_spans
 from fluvial.columnar.records import Spans
 from fluvial.columnar.strings import joined
-from fluvial.verify.oracle.sketches import xxh64
+from fluvial.stream_apps.pipelines.oracle.sketches import xxh64
 
 NAMES = st.binary(max_size=40) | st.sampled_from([b"", b"a", b"ab", b"abcdefgh", b"abcdefghi"])
 

@@ -7,9 +7,9 @@ import pytest
 
 from fluvial import Declaration, External, Pipeline, Topic, Tumbling
 from fluvial.errors import FluvialError, PipelineError
-from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
 from fluvial.stream_apps.shipped import DECLARATION
 
 

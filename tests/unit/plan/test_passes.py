@@ -10,11 +10,18 @@ from fluvial import AlertRule, Pipeline, Rekey, Silence, Tumbling, testing
 from fluvial.errors import PipelineError
 from fluvial.plan import passes, planner, plans
 from fluvial.plan.drafts import Placement
-from fluvial.plan.fingerprints import rekey_fingerprint
 from fluvial.plan.graph import Catalog
-from fluvial.plan.pipeline_steps import AlertStep, CopyEventsStep, CopyRowsStep, JoinInputStep, JoinStep, WindowStep
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.steps import Step
+from fluvial.stream_apps.pipelines.plan.fingerprints import rekey_fingerprint
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.plan.steps import (
+    AlertStep,
+    CopyEventsStep,
+    CopyRowsStep,
+    JoinInputStep,
+    JoinStep,
+    WindowStep,
+)
 from support.joins import HOUR, ORDERS, PAYMENTS, START, STORE_HOUR, UNPAID, declare
 
 STORES = Pipeline(ORDERS, key="store", window=Tumbling(HOUR), table="stores")

@@ -12,11 +12,11 @@ import pytest
 
 from fluvial import Computed, Count, Declaration, Hopping, Latest, Lookup, Mean, Pipeline, Rekey, Session, Tumbling
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.plan.descriptions import describe_pipeline
-from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings, Settings, WorkerSettings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.pipelines.plan.descriptions import describe_pipeline
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint
 from support.joins import HOUR, ORDERS, PAID, SCHEMAS
 
 ROOT = Path(__file__).parents[3]

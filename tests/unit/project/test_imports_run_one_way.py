@@ -53,8 +53,8 @@ DATA = {
         "views",
         "windows",
     )
-} | {"fluvial.plan.planned"}
-ORACLE = {"fluvial.aggregates", "fluvial.verify.oracle", *DATA}
+} | {"fluvial.stream_apps.pipelines.plan.planned"}
+ORACLE = {"fluvial.stream_apps.pipelines.aggregates", "fluvial.stream_apps.pipelines.oracle", *DATA}
 ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}
 # `fluvial.stream_apps` imports the worker's app only when Faust's command line looks for it.
 FAUST = ("fluvial.stream_apps", "fluvial.run.worker")

@@ -8,7 +8,7 @@ import pytest
 from fluvial import Calendar, Declaration, Pipeline
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.stream_apps.repair.index import MOST_SLICES, TimeIndex
+from fluvial.stream_apps.pipelines.repair.index import MOST_SLICES, TimeIndex
 from fluvial.stream_apps.shipped import SITE_DAY
 from support.repairs import SteppedWorker
 from support.trials.ceilings import TIME_INDEX_BYTES, StateArray, measure_state, steady_bytes

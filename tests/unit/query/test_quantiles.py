@@ -12,28 +12,28 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.aggregates import Count, Max, Min, Quantile
-from fluvial.alerts import check
 from fluvial.api.live import LiveRowEncoder
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import StaticSchemas
 from fluvial.columnar.columns import doubles, repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
-from fluvial.correct.replay.arrow_rows import plain_table
-from fluvial.correct.replay.comparison import compare_rows
-from fluvial.correct.replay.ranges import WindowRange
-from fluvial.correct.replay.side_comparison import SideTableComparison
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.pipelines import AGGREGATES, Pipeline
 from fluvial.declare.tables import Table
-from fluvial.declare.windows import Hopping
 from fluvial.plan.graph import Catalog
 from fluvial.provision.tables import table_spec
 from fluvial.query import QueryTable, TimeRange, describe_tables, plan
 from fluvial.query.plan import QUANTILES, limited, limits
+from fluvial.stream_apps.pipelines.aggregates import Count, Max, Min, Quantile
+from fluvial.stream_apps.pipelines.alerts import check
+from fluvial.stream_apps.pipelines.declare.pipelines import AGGREGATES, Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Hopping
+from fluvial.stream_apps.pipelines.oracle.sketches import quantile
+from fluvial.stream_apps.pipelines.replay.arrow_rows import plain_table
+from fluvial.stream_apps.pipelines.replay.comparison import compare_rows
+from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
+from fluvial.stream_apps.pipelines.replay.side_comparison import SideTableComparison
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.verify.oracle.sketches import quantile
 from support.running_sink import CATALOG, SCHEMA_ID, encoded, minute_columns
 from support.shipped import SENSOR_MINUTE
 

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, string_lists
 from fluvial.columnar.records import Column, EventColumns, take
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.declare.pipelines import Pipeline, Rekey
-from fluvial.engine import layout
-from fluvial.engine.windows import Aggregation
 from fluvial.producers.ticks import NO_TICK, completion_ticks
 from fluvial.stream_apps.operators.batch import StageBatch
-from fluvial.stream_apps.operators.copy.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.operators.protocol import Copies, Flow, StageOutput
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
+from fluvial.stream_apps.pipelines.engine import layout
+from fluvial.stream_apps.pipelines.engine.windows import Aggregation
+from fluvial.stream_apps.pipelines.operators.copy.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.shipped import HASHTAG_COUNTS, POSTS_BY_HASHTAG, POSTS_BY_NETWORK
 from fluvial.transport.partitioner import partition_for
 from support.shipped import AUTHOR_SESSIONS, HASHTAG_MINUTE, NETWORK_MINUTE, PIPELINES, TRENDING_HOUR

@@ -9,9 +9,9 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
 from fluvial.columnar.columns import repeat_text, spans_from_strings
 from fluvial.columnar.records import RecordColumns
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit
 from support.shipped import SENSOR_HOUR, SENSOR_MINUTE

@@ -17,7 +17,6 @@ from fluvial.archive.reader import Place
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import DRIVER_ERRORS, cassandra_errors, connected
 from fluvial.columnar.records import I64, RecordColumns
-from fluvial.correct.erase.aggregates import AggregateErasure
 from fluvial.correct.erase.archives import find_missing_archives, list_archives
 from fluvial.correct.erase.remaining import (
     UNTIL_COMPACTION,
@@ -33,7 +32,6 @@ from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.errors import FluvialError
 from fluvial.log.sources import TopicSource
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.query import describe_table, describe_tables
@@ -41,6 +39,8 @@ from fluvial.query.tables import CATALOGUE, no_answer
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.pipelines.erasure import AggregateErasure
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.erase.run import ViewErasure
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import existing_topics, partition_counts

@@ -23,13 +23,13 @@ from fluvial.correct.erase.topics import Subject
 from fluvial.log.replays import MissingReplaysError, ReplayRecords
 from fluvial.log.versions import generation_of, last_version, version_of
 from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import QueryTable, describe_table, key_text, parse_key
 from fluvial.query.table_reader import CqlSelect, read_ahead
 from fluvial.query.tables import all_series, catalogues_of
 from fluvial.sinks.rows import time_buckets
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, read_around_expired, select_partitions
 from fluvial.sinks.series_catalogue import delete_series
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 CONCURRENCY = 64

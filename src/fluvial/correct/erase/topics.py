@@ -15,13 +15,13 @@ from fluvial.archive.events import column_name
 from fluvial.avro.decoder import Decoder
 from fluvial.avro.schema import SchemaSource, load_schema
 from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
-from fluvial.declare.joins import RIGHT_PREFIX
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.query import parse_key
-from fluvial.stream_apps.operators.alerts.corrections.messages import requests_with_fields
+from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import requests_with_fields
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.erase.columns import id_columns_of_view
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts

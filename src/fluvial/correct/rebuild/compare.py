@@ -3,18 +3,23 @@
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 
-from fluvial.aggregates.named import NamedAggregates
 from fluvial.correct.rebuild.deployed import Deployed
-from fluvial.correct.rebuild.steps import writer_of
-from fluvial.declare.alert_rules import AlertRule
 from fluvial.errors import PipelineError
 from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.plan.descriptions import declaration_digest, describe_pipeline
 from fluvial.plan.digests import DIGEST, SELECT_OF
-from fluvial.plan.fingerprints import digest_of, pipeline_fingerprint, rekey_fingerprint, rule_fingerprint
-from fluvial.plan.pipeline_steps import reader_of
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.plan.plans import TopicPlan
+from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
+from fluvial.stream_apps.pipelines.plan.descriptions import declaration_digest, describe_pipeline
+from fluvial.stream_apps.pipelines.plan.fingerprints import (
+    digest_of,
+    pipeline_fingerprint,
+    rekey_fingerprint,
+    rule_fingerprint,
+)
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.plan.steps import reader_of
+from fluvial.stream_apps.pipelines.rebuild.steps import writer_of
 from fluvial.stream_apps.views.plan.descriptions import describe_view
 from fluvial.stream_apps.views.plan.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.views.plan.planned import PlannedView

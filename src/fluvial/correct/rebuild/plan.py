@@ -20,17 +20,17 @@ from fluvial.correct.rebuild.copies import INTERRUPTED, CopyChange, CopyPlanner,
 from fluvial.correct.rebuild.deployed import read_deployed
 from fluvial.correct.rebuild.reach import Cut, horizon_of, now_ms
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner, widest
-from fluvial.correct.rebuild.replays import needs_written_rows, replays_to_repeat
-from fluvial.correct.rebuild.steps import Step, with_dependents
 from fluvial.correct.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
-from fluvial.correct.replay.ranges import WindowRange
 from fluvial.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.producers.external.positions import read_positions
 from fluvial.provision.alterations import TableChange, compare_table
 from fluvial.provision.tables import table_spec
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, replays_to_repeat
+from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
+from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.rebuilds import operator_owners
 from fluvial.stream_apps.views.rebuild.plan import (
     Damage,

@@ -5,11 +5,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from fluvial.correct.rebuild.deployed import Deployed
-from fluvial.correct.rebuild.steps import Step
 from fluvial.log.bounds import read_logs
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.rebuild.steps import Step
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord

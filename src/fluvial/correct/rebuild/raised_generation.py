@@ -10,14 +10,14 @@ from fluvial.correct.rebuild import ChangeError
 from fluvial.correct.rebuild.compare import has_state
 from fluvial.correct.rebuild.deployed import Deployed, read_deployed
 from fluvial.correct.rebuild.rebuilds import RebuildPlanner
-from fluvial.correct.rebuild.replays import replays_to_repeat
 from fluvial.correct.rebuild.stored_rows import StoredRows
 from fluvial.errors import FluvialError
 from fluvial.parsing.timestamps import iso_from_ms
-from fluvial.plan.fingerprints import digest_of
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedRekey
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
+from fluvial.stream_apps.pipelines.plan.planned import PlannedRekey
+from fluvial.stream_apps.pipelines.rebuild.replays import replays_to_repeat
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.rebuild.new_views import require_whole_logs
 from fluvial.stream_apps.views.rebuild.removed_views import refuse_to_discard_views

@@ -19,10 +19,10 @@ from fluvial.columnar.records import I64, before_offset
 from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.deployment import Horizon
 
 # Events that reach the broker within this time are live traffic.

@@ -8,15 +8,15 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.reach import Cut, Reach, ReachFinder, cut_of_rows, earliest_event, horizon_of
-from fluvial.correct.rebuild.steps import Step, plan_steps
 from fluvial.correct.rebuild.stored_rows import LATEST_MS, StoredRows
 from fluvial.log.sources import ArchiveSource, TopicSource
-from fluvial.plan.descriptions import declaration_digest
 from fluvial.plan.digests import DIGEST
-from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.descriptions import declaration_digest
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of, rule_fingerprint
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import Horizon, Rebuild, RebuildInput
 

@@ -5,13 +5,13 @@ import logging
 from collections.abc import Collection
 
 from fluvial.correct.rebuild import ChangeError
-from fluvial.correct.rebuild.steps import plan_steps, with_dependents
 from fluvial.errors import FluvialError
-from fluvial.plan.descriptions import declaration_digest
-from fluvial.plan.fingerprints import digest_of, rule_fingerprint
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.descriptions import declaration_digest
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of, rule_fingerprint
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps, with_dependents
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin

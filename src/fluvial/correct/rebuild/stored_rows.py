@@ -9,16 +9,16 @@ import pyarrow as pa
 
 from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.columnar.records import EARLIEST_MS, I64
-from fluvial.correct.replay.ranges import WindowRange
-from fluvial.correct.replay.table_scan import scan_rows
 from fluvial.log.replays import ReplayRecord, ReplayRecords
 from fluvial.log.versions import generation_of
 from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.query import describe_tables
 from fluvial.query.key_ranges import KeyRange
 from fluvial.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.query.tables import no_answer, stored_layouts
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
+from fluvial.stream_apps.pipelines.replay.table_scan import scan_rows
 from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
 
 # The start of the year 9999.

@@ -22,9 +22,23 @@ from fluvial.errors import AuditError
 from fluvial.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
 from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan, event_topics_of, plan_topics
 from fluvial.settings import CassandraSettings, Settings
+from fluvial.stream_apps.pipelines.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
+from fluvial.stream_apps.pipelines.oracle.comparison import (
+    NODE_LOCAL,
+    AuditContext,
+    FoundRow,
+    Identity,
+    Outcome,
+    RowDifference,
+    TableComparison,
+    TableReader,
+    plain,
+)
+from fluvial.stream_apps.pipelines.oracle.from_kafka import parse
+from fluvial.stream_apps.pipelines.oracle.split_windows import CombiningReplay, WindowPart
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.stream_apps.views.audit.results import AuditedView
@@ -39,22 +53,8 @@ from fluvial.verify.audit.ledger import (
     compare_with_oracle,
     read_ledger,
 )
-from fluvial.verify.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
 from fluvial.verify.audit.options import RowAuditOptions, RowSelection, WindowStarts
 from fluvial.verify.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
-from fluvial.verify.oracle.comparison import (
-    NODE_LOCAL,
-    AuditContext,
-    FoundRow,
-    Identity,
-    Outcome,
-    RowDifference,
-    TableComparison,
-    TableReader,
-    plain,
-)
-from fluvial.verify.oracle.from_kafka import parse
-from fluvial.verify.oracle.split_windows import CombiningReplay, WindowPart
 
 if TYPE_CHECKING:
     from fluvial.verify.audit.copies import AuditedCopy

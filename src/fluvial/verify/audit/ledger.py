@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from fluvial.columnar.records import EVERY_PARTITION
-from fluvial.declare.joins import JOIN_SUFFIX
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
+from fluvial.stream_apps.pipelines.declare.joins import JOIN_SUFFIX
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.groups import GroupProgress
 

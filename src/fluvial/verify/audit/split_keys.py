@@ -19,15 +19,10 @@ from fluvial.avro.decoder import Decoder
 from fluvial.avro.registry import Registry
 from fluvial.cassandra import CassandraError, connected
 from fluvial.columnar.hashing import Interner
-from fluvial.correct.replay.plan import first_complete_time
-from fluvial.correct.replay.ranges import overlapping_windows
-from fluvial.engine.layout import NO_TIME
-from fluvial.engine.windows import stored_keys
 from fluvial.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.log.sources import log_extent
 from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import (
@@ -38,14 +33,19 @@ from fluvial.stream_apps.checkpoints.store import (
     read_clocks,
     read_topic,
 )
+from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
+from fluvial.stream_apps.pipelines.engine.windows import stored_keys
+from fluvial.stream_apps.pipelines.oracle.comparison import Identity
+from fluvial.stream_apps.pipelines.oracle.recompute import Values
+from fluvial.stream_apps.pipelines.oracle.split_windows import WindowPart
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.replay.plan import first_complete_time
+from fluvial.stream_apps.pipelines.replay.ranges import overlapping_windows
 from fluvial.stream_apps.placement import Placement, key_fields
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import read_deployment
 from fluvial.verify.audit.partitioners import explain_placement
 from fluvial.verify.audit.sampled_keys import sample_split_keys
-from fluvial.verify.oracle.comparison import Identity
-from fluvial.verify.oracle.recompute import Values
-from fluvial.verify.oracle.split_windows import WindowPart
 
 log = logging.getLogger(__name__)
 

@@ -16,10 +16,10 @@ from fluvial.avro.registry import Registry
 from fluvial.cassandra import cassandra_errors, connected
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment

@@ -14,8 +14,8 @@ from fluvial.columnar.records import I64, EventColumns, Longs, RecordColumns, ta
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.log.versions import generation_of, offset_of
 from fluvial.parsing.timestamps import datetime_from_ms
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.transport.deletions import is_deletion

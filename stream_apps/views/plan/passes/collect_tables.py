@@ -7,10 +7,10 @@ Output: graph.tables["readings"], and "team-readings" in graph.event_topics and 
 import re
 from dataclasses import replace
 
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
 from fluvial.plan.drafts import GraphDraft, sources_of
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 

@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 from fluvial.correct.rebuild import progress
 from fluvial.correct.rebuild.progress import RebuildProgress
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.deployment import Rebuild
 
 

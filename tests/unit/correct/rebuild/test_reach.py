@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from fluvial import Calendar, Hopping, Increase, Session, Topic, Tumbling
 from fluvial.correct.rebuild.reach import Cut, cut_of_history, cut_of_rows, horizon_of
-from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.deployment import Horizon
 
 MINUTE, HOUR, DAY = 60_000, 3_600_000, 86_400_000

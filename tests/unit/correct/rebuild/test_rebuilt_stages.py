@@ -17,15 +17,15 @@ from fluvial.correct.rebuild.compare import (
 )
 from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.correct.rebuild.services import deployed_settings, left_out
-from fluvial.correct.rebuild.steps import plan_steps, with_dependents
 from fluvial.errors import CheckpointError, TransportError
 from fluvial.log.bounds import Log
-from fluvial.plan.descriptions import declaration_digest
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId
+from fluvial.stream_apps.pipelines.plan.descriptions import declaration_digest
+from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps, with_dependents
 from fluvial.stream_apps.rebuilds import StageRebuilds
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.stage import PartitionStage

@@ -14,7 +14,6 @@ from fluvial.avro.schema import load_schema
 from fluvial.cli import build_app
 from fluvial.columnar.records import Spans
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.plan.planned import PlannedPipeline
 from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder
@@ -24,6 +23,7 @@ from fluvial.producers.files.rejections import RejectedFile
 from fluvial.producers.ticks import TIME_PROBE, broker_clock, completion_ticks
 from fluvial.run import importing
 from fluvial.stream_apps.import_check import ImportCheck
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.publisher import ProducerRecord
 from support.importing import POST, READING, open_source, plan
 from support.shipped import SENSOR_MINUTE

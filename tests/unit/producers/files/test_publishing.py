@@ -15,9 +15,7 @@ from fluvial.cli import build_app
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.columnar.records import Spans
 from fluvial.declare.declaration import Declaration
-from fluvial.declare.pipelines import Pipeline
 from fluvial.declare.tables import Table
-from fluvial.declare.windows import Tumbling
 from fluvial.errors import FluvialError
 from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import completing_pipelines, event_topic
@@ -30,6 +28,8 @@ from fluvial.producers.ticks import NO_TICK, CompletionTicks
 from fluvial.run import importing
 from fluvial.run.importing import import_files, import_plan, rejected_path
 from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Tumbling
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.publisher import ProducerRecord
 from support.importing import DATA, EDITS, MICROCLIMATE, POST, READING, open_source, plan

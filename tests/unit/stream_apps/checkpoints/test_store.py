@@ -9,9 +9,6 @@ import pytest
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from fluvial.declare.pipelines import Pipeline
-from fluvial.declare.windows import Hopping, Session, Tumbling
-from fluvial.engine.windows import Aggregation
 from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.format import (
@@ -25,6 +22,9 @@ from fluvial.stream_apps.checkpoints.format import (
 )
 from fluvial.stream_apps.checkpoints.snapshots import State, arrays_of, stored_field
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StateId, StoredRecord, read_clocks
+from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
+from fluvial.stream_apps.pipelines.declare.windows import Hopping, Session, Tumbling
+from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.transport.publisher import ProducerRecord
 from support.engine import batch_of, rows_of
 from support.logs import FIELDS, batchings, cut, logs, pipelines

@@ -8,19 +8,19 @@ import pytest
 
 from fluvial.columnar.columns import spans_from_strings
 from fluvial.declare.tables import Table
-from fluvial.declare.windows import Session, Tumbling
 from fluvial.log.replays import DONE, PARTIAL
 from fluvial.parsing.timestamps import datetime_from_ms
-from fluvial.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.declare.windows import Session, Tumbling
+from fluvial.stream_apps.pipelines.oracle.comparison import OFFSET_BITS, AuditContext, FoundRow, TableComparison
+from fluvial.stream_apps.pipelines.oracle.oracle import Record
+from fluvial.stream_apps.pipelines.oracle.recompute import Recompute
+from fluvial.stream_apps.pipelines.oracle.split_windows import CombiningReplay, find_split_windows
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.placement import Placement
 from fluvial.transport.partitioner import partition_for
 from fluvial.verify.audit.options import WindowStarts
 from fluvial.verify.audit.partitioners import crc32_partition, explain_placement, fnv1a_partition
 from fluvial.verify.audit.split_keys import Damage, KeyOverlap, SplitPipeline, SplitTopic, assess_damage, split_pipeline
-from fluvial.verify.oracle.comparison import OFFSET_BITS, AuditContext, FoundRow, TableComparison
-from fluvial.verify.oracle.oracle import Record
-from fluvial.verify.oracle.recompute import Recompute
-from fluvial.verify.oracle.split_windows import CombiningReplay, find_split_windows
 
 KEYS = [b"meter-%d" % number for number in range(60)]
 SECONDS = PlannedPipeline(

@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from fluvial.cli.audit import _audit_as_json, _audit_as_text, difference
+from fluvial.stream_apps.pipelines.oracle.comparison import Kind, RowDifference
 from fluvial.verify.audit.auditor import Audit, AuditedRows, ReadView
 from fluvial.verify.audit.ledger import AuditedLine, LedgerLine, LogAccount, SideTopicCount
-from fluvial.verify.oracle.comparison import Kind, RowDifference
 
 MINUTE = 1_772_366_400_000  # 2026-03-01T12:00:00Z
 

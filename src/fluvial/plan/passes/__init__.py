@@ -1,1 +1,0 @@
-"""The passes of the planner, one in each file. `fluvial.plan.planner` has their order."""

@@ -1,0 +1,1 @@
+"""Compares the stored alerts of rules with the stored rows."""

@@ -1,0 +1,1 @@
+"""Recomputes pipelines for an audit, and reads the progress of their repairs."""

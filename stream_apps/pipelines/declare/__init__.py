@@ -1,0 +1,1 @@
+"""What users write: pipelines, windows, joins, lookups and alert rules."""

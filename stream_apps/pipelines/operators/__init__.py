@@ -1,0 +1,1 @@
+"""The operators of pipelines: functions, aggregations, repartitions, joins and alerts."""

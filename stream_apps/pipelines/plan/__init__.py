@@ -1,0 +1,1 @@
+"""Planned pipelines, with their schemas, steps and fingerprints."""

@@ -1,0 +1,109 @@
+"""The steps of pipelines."""
+
+from dataclasses import dataclass
+
+from fluvial.plan.steps import Step
+from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+
+
+def reader_of(rekey: PlannedRekey) -> str:
+    """Return the name under which rebuilds of these copies are recorded."""
+    return rekey.topic if rekey.selection is None else rekey.selection.name
+
+
+@dataclass(frozen=True)
+class WindowStep(Step):
+    """Aggregates the events of a pipeline."""
+
+    operator = "pipelines.operators.windows.operator:WindowOperator"
+    pipeline: PlannedPipeline
+
+    @property
+    def name(self) -> str:
+        return self.pipeline.name
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        return (self.pipeline.result_topic,)
+
+    @property
+    def exclusive_names(self) -> tuple[str, ...]:
+        return (f"rekey:{self.pipeline.repartition_topic}",)
+
+    @property
+    def forwards(self) -> tuple[PlannedRekey, ...]:
+        """What copies its final rows."""
+        return tuple(step.rekey for step in self.followers if isinstance(step, CopyRowsStep))
+
+    @property
+    def rules(self) -> tuple[AlertRule, ...]:
+        """The alert rules on its rows."""
+        return tuple(step.rule for step in self.followers if isinstance(step, AlertStep))
+
+
+@dataclass(frozen=True)
+class AlertStep(Step):
+    """Evaluates a rule over the rows of the `WindowStep` that it follows."""
+
+    operator = "pipelines.operators.alerts.operator:AlertOperator"
+    rule: AlertRule
+
+    @property
+    def name(self) -> str:
+        return f"alert:{self.rule.name}"
+
+    @property
+    def owner(self) -> str:
+        return self.rule.pipeline
+
+
+@dataclass(frozen=True)
+class CopyStep(Step):
+    """Publishes to a rekeyed topic."""
+
+    rekey: PlannedRekey
+
+    @property
+    def name(self) -> str:
+        return f"rekey:{self.rekey.topic}"
+
+    @property
+    def owner(self) -> str:
+        return reader_of(self.rekey)
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        return (self.rekey.topic,)
+
+
+class CopyRowsStep(CopyStep):
+    """Copies the final rows of the `WindowStep` that it follows, for a rollup."""
+
+    operator = "pipelines.operators.copy.repartition:RowRepartition"
+
+
+class CopyEventsStep(CopyStep):
+    """Copies events, for a pipeline whose key is not the record key."""
+
+    operator = "pipelines.operators.copy.repartition:EventRepartition"
+
+    @property
+    def exclusive_names(self) -> tuple[str, ...]:
+        return (self.owner,)
+
+
+@dataclass(frozen=True)
+class JoinInputStep(CopyEventsStep):
+    """Copies one side of a join to the topic of both sides. ``joining`` is what reads that topic."""
+
+    operator = "pipelines.operators.join.inputs:JoinInput"
+    joining: PlannedRekey
+
+
+@dataclass(frozen=True)
+class JoinStep(CopyEventsStep):
+    """Joins the copies of both sides, and publishes the joined events for ``pipeline``."""
+
+    operator = "pipelines.operators.join.operator:JoinOperator"
+    pipeline: PlannedPipeline

@@ -1,0 +1,1 @@
+"""What `fluvial apply` does to pipelines."""
