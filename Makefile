@@ -10,7 +10,7 @@ INSTALL_EDITABLE := $(BIN)/uv pip install --quiet --python $(BIN)/python --no-de
 # Number of parallel test processes, which share one cluster. Most tests on servers wait, so there are more than processors.
 PROCESSES ?= 5
 # These tests compile the kernels that workers do not need.
-OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows query/test_cells producers/convert/test_times transport/test_murmur2)
+OTHER_KERNELS := $(patsubst %,tests/unit/%.py,sinks/test_rows serving/query/test_cells producers/convert/test_times transport/test_murmur2)
 SOURCES := $(shell find src producers stream_apps sinks schemas -name '*.py' -o -name '*.avsc' -o -name '*.cql' -o -name '*.sql' -o -name '*.lock' -o -name '*.xml' -o -path '*/page/static/*' -type f 2>/dev/null)
 
 .PHONY: help install client dev demo example test test-extended check lint types unit integration soak endurance upgrade faults faults-of-servers faults-report containers fuzz ledger bench bench-peers bench-parts bench-nexmark bench-costs bench-views bench-scale bench-api lock proto clean sbom

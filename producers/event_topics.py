@@ -5,11 +5,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
-from fluvial.avro.sql_types import MICROS, RECORD_TIME, SQL_TABLE, SQL_TYPE, TIMESTAMPS, SqlType, parse_sql_type
-from fluvial.avro.tables import TableRules
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
+from fluvial.formats.avro.sql_types import MICROS, RECORD_TIME, SQL_TABLE, SQL_TYPE, TIMESTAMPS, SqlType, parse_sql_type
+from fluvial.formats.avro.tables import TableRules
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import event_topics_of
 from fluvial.producers.files.source_files import ImportFileError

@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, repeat_text
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
-from fluvial.columnar.strings import joined
+from fluvial.formats.columnar.columns import longs, repeat_text
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.records import EARLIEST_MS, Column, Doubles, Longs, Spans, is_null
+from fluvial.formats.columnar.strings import joined
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, pseudonym_keys
 from fluvial.producers.event_topics import EventField, event_fields

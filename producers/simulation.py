@@ -16,11 +16,22 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from fluvial.avro.encoder import Encoder
-from fluvial.columnar.arrow_columns import spans_from_arrow
-from fluvial.columnar.columns import concat_spans, spans_from_strings
-from fluvial.columnar.records import F64, I64, U8, Column, DoubleLists, Doubles, Longs, Spans, StringLists, take_columns
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
+from fluvial.formats.columnar.records import (
+    F64,
+    I64,
+    U8,
+    Column,
+    DoubleLists,
+    Doubles,
+    Longs,
+    Spans,
+    StringLists,
+    take_columns,
+)
 from fluvial.transport.publisher import Delivery, Publisher
 
 READING_INTERVAL_SECONDS = 10.0

@@ -5,7 +5,7 @@ from functools import cache
 
 import duckdb
 
-from fluvial.avro.sql_types import TIMESTAMPTZ
+from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.database import quote_name, quote_text
 

@@ -29,13 +29,13 @@ import numpy as np
 import pyarrow as pa
 import structlog
 
-from fluvial.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import EARLIEST_MS, I64, Spans
 from fluvial.declare.durations import HOUR_MS
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import LabelledCounter, MetricFamily
 from fluvial.errors import PublishError, TransportError
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, Spans
 from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

@@ -13,14 +13,13 @@ from typing import Any, TypeVar
 import numpy as np
 from faust.types import TP
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import RegistryUnavailableError
-from fluvial.cassandra import CassandraError, close, require_answer
-from fluvial.columnar.records import I64, RecordColumns, RowError, Spans
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.errors import FluvialError, SinkError
-from fluvial.parsing.timestamps import readable_utc
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import RegistryUnavailableError
+from fluvial.formats.columnar.records import I64, RecordColumns, RowError, Spans
+from fluvial.formats.parsing.timestamps import readable_utc
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.deletions import deletion_batches
@@ -30,6 +29,7 @@ from fluvial.sinks.sink_metrics import NO_TIME, RowAges, SinkMetrics, row_ages
 from fluvial.sinks.tables import Columns, TableTarget, prepare_insert, replica_owner, require_expiry
 from fluvial.sinks.waiting_batches import WaitingBatches, slices_by_key
 from fluvial.sinks.writer import CassandraWriter, Urgency
+from fluvial.storage.cassandra import CassandraError, close, require_answer
 from fluvial.transport.app import BatchApp, BatchTopic
 from fluvial.transport.clients import DEFAULT_CLIENTS, Clients
 from fluvial.transport.deletions import is_deletion

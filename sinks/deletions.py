@@ -7,9 +7,8 @@ from typing import Any
 import numpy as np
 from cassandra import InvalidRequest
 
-from fluvial.cassandra.names import protect_name
-from fluvial.columnar.records import I64, Column
 from fluvial.errors import SinkError
+from fluvial.formats.columnar.records import I64, Column
 from fluvial.sinks.rows import (
     BATCH_BYTES,
     InsertPlan,
@@ -20,6 +19,7 @@ from fluvial.sinks.rows import (
     group_keys,
     rows_as_bytes,
 )
+from fluvial.storage.cassandra.names import protect_name
 
 
 def prepare_delete(session: Any, insert: InsertPlan) -> InsertPlan:

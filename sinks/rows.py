@@ -11,12 +11,12 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import read_only
-from fluvial.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.compiling import kernel, load_word, non_negative, store_word
 from fluvial.errors import SinkError
-from fluvial.log.versions import version_of
+from fluvial.formats.columnar.columns import read_only
+from fluvial.formats.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.sinks.text_cells import parse_cells
+from fluvial.storage.log.versions import version_of
 
 # mypy: disable-error-code="untyped-decorator,no-untyped-def"
 

@@ -12,10 +12,10 @@ from typing import Any, TypeVar
 
 from cassandra import ReadFailure
 
-from fluvial.query import QueryTable
-from fluvial.query.cells import RawPage
-from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.serving.query import QueryTable
+from fluvial.serving.query.cells import RawPage
+from fluvial.serving.query.key_ranges import KeyRange
+from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

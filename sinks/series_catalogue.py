@@ -19,15 +19,14 @@ from zlib import crc32
 
 import numpy as np
 
-from fluvial.cassandra import DRIVER_ERRORS, connected, prepare_cached
-from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, values_of
-from fluvial.columnar.records import I64, Column, Longs, Mask, Spans
-from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.query import QueryError, QueryTable, describe_table, describe_tables
-from fluvial.query.key_ranges import KeyRange
-from fluvial.query.plan import key_text
-from fluvial.query.table_reader import CqlSelect, KeyRangeReader
-from fluvial.query.tables import CATALOGUE, CATALOGUED_MS, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
+from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings, values_of
+from fluvial.formats.columnar.records import I64, Column, Longs, Mask, Spans
+from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.serving.query import QueryError, QueryTable, describe_table, describe_tables
+from fluvial.serving.query.key_ranges import KeyRange
+from fluvial.serving.query.plan import key_text
+from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.serving.query.tables import CATALOGUE, CATALOGUED_MS, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import (
     MAX_TIME_MS,
@@ -43,6 +42,7 @@ from fluvial.sinks.rows import (
 from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of, read_around_expired, select_partitions
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.writer import CassandraWriter
+from fluvial.storage.cassandra import DRIVER_ERRORS, connected, prepare_cached
 from fluvial.stream_apps.views.results.layout import ViewLayout
 
 log = logging.getLogger(__name__)

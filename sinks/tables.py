@@ -12,14 +12,14 @@ from cassandra import InvalidRequest, Unauthorized
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import HostDistance
 
-from fluvial.cassandra.names import protect_name
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import I64, Column, Doubles, Longs, Spans
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Spans
 from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets
+from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.views.results.layout import ViewLayout
 
 _HINT = "`fluvial init` creates missing tables and lists differences"

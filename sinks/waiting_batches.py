@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 
-from fluvial.columnar.records import I64, RecordColumns
+from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.sinks.rows import group_keys
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.joined_batches import can_join

@@ -5,12 +5,12 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import ColumnSpec, DatumWriter
-from fluvial.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
-from fluvial.columnar.keys import record_keys
-from fluvial.columnar.records import Column, Spans
 from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import ColumnSpec, DatumWriter
+from fluvial.formats.columnar.columns import double_lists, doubles, longs, repeat_text, string_lists
+from fluvial.formats.columnar.keys import record_keys
+from fluvial.formats.columnar.records import Column, Spans
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns, ViewChanges
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

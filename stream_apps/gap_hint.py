@@ -5,7 +5,7 @@ from dataclasses import dataclass
 
 from faust.types import TP
 
-from fluvial.parsing.timestamps import readable_utc
+from fluvial.formats.parsing.timestamps import readable_utc
 from fluvial.stream_apps.stage import Branch, PartitionStage
 from fluvial.transport.deployment import APPLY_HINT
 from fluvial.transport.gaps import Gap

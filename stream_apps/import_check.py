@@ -4,9 +4,9 @@ from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from fluvial.avro.sql_types import RECORD_TIME
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import Column, EventColumns, RecordColumns, Spans
+from fluvial.formats.avro.sql_types import RECORD_TIME
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import Column, EventColumns, RecordColumns, Spans
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.pipelines.operators.selection import find_unusable
 from fluvial.stream_apps.validation import AHEAD_OF_TIME

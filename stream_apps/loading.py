@@ -124,7 +124,7 @@ def _has_user_code(pipeline: PlannedPipeline) -> bool:
 
 
 def _list_subjects(settings: Settings) -> frozenset[str] | None:
-    from fluvial.avro.registry import Registry  # slow to import
+    from fluvial.formats.avro.registry import Registry  # slow to import
 
     try:
         with Registry(settings.registry) as registry:

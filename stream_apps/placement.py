@@ -1,7 +1,7 @@
 """Counts the events that are not in the partition of their key, as Kafka's Java client and fluvial's producers choose it.
 
-Such events are harmless as long as all producers agree, so a worker only counts them. `fluvial.verify.audit.split_keys` finds out
-whether a key has events in several partitions, and takes the times to replay from these counts.
+Such events are harmless as long as all producers agree, so a worker only counts them. `fluvial.operations.audit.split_keys`
+finds out whether a key has events in several partitions, and takes the times to replay from these counts.
 """
 
 from collections.abc import Mapping
@@ -10,10 +10,10 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columnar.columns import read_only
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import I64, U8, Spans
 from fluvial.compiling import inlined, kernel, load_word
+from fluvial.formats.columnar.columns import read_only
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import I64, U8, Spans
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch

@@ -6,8 +6,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columnar.records import Mask
 from fluvial.errors import CheckpointError
+from fluvial.formats.columnar.records import Mask
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.first_offsets import FirstOffsets
 from fluvial.stream_apps.left_out import add_owners, repetition_name

@@ -6,9 +6,9 @@ from typing import Any, Protocol, TypeVar, cast
 
 import numpy as np
 
-from fluvial.columnar.records import EventColumns, RecordColumns, RowError, before_offset
 from fluvial.diagnostics.metrics import LEFT_OUT, MetricSpec
 from fluvial.errors import CheckpointError
+from fluvial.formats.columnar.records import EventColumns, RecordColumns, RowError, before_offset
 from fluvial.plan.plans import TopicPlan
 from fluvial.plan.steps import Step
 from fluvial.settings import WorkerSettings

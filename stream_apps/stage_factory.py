@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from fluvial.avro.decoder import Decoder
+from fluvial.formats.avro.decoder import Decoder
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.first_offsets import FirstOffsets

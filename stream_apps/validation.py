@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.records import EARLIEST_MS, I64, EventColumns, Mask, RecordColumns, RowError
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, EventColumns, Mask, RecordColumns, RowError
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch, take_batch
 from fluvial.transport.record_batches import TICK_HEADER, UPSTREAM_HEADER, null_value_longs

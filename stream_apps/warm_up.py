@@ -15,14 +15,14 @@ from typing import Any
 import numpy as np
 from numba.core.event import Listener, install_listener
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
-from fluvial.columnar.columns import repeat_text, spans_from_strings
-from fluvial.columnar.records import RecordColumns
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
+from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings

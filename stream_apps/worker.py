@@ -16,10 +16,10 @@ from typing import Any, TypeVar
 
 from faust.types import TP
 
-from fluvial.avro.schema import RegistryUnavailableError
-from fluvial.columnar.records import Longs, RecordColumns
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, TraceSpan
+from fluvial.formats.avro.schema import RegistryUnavailableError
+from fluvial.formats.columnar.records import Longs, RecordColumns
 from fluvial.plan.steps import Step
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission

@@ -7,9 +7,9 @@ from dataclasses import dataclass, field
 
 from faust.types import TP
 
-from fluvial.columnar.records import Longs, Spans
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricFamily
+from fluvial.formats.columnar.records import Longs, Spans
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.pipelines.repair.protocol import Correction

@@ -1,4 +1,4 @@
-// Writes the libraries of the web page, with their licences, to src/fluvial/page/static/vendor/.
+// Writes the libraries of the web page, with their licences, to src/fluvial/serving/page/static/vendor/.
 //
 //     npm ci && npm run build
 //
@@ -7,7 +7,7 @@
 import { cpSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { buildSync } from "esbuild";
 
-const VENDOR = "../../src/fluvial/page/static/vendor";
+const VENDOR = "../../src/fluvial/serving/page/static/vendor";
 const { packages } = JSON.parse(readFileSync("package-lock.json", "utf8"));
 
 // What the page imports from each package. The bundler drops the rest.

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Any
 
-from fluvial.api.app import document
-from fluvial.api.openapi import body_members
-from fluvial.api.problems import KINDS
+from fluvial.serving.api.app import document
+from fluvial.serving.api.openapi import body_members
+from fluvial.serving.api.problems import KINDS
 
 from . import NOTE, cell
 

@@ -24,7 +24,7 @@ Everything is imported from `fluvial`, unless its name has another module. Guide
 # By the module that exports the names. Those of other modules are declarations.
 SECTIONS = {
     "fluvial.library": "Library",
-    "fluvial.query": "Library",
+    "fluvial.serving.query": "Library",
     "": "Declarations",
     "fluvial.stream_apps.pipelines.declare.windows": "Windows",
     "fluvial.stream_apps.pipelines.aggregates": "Aggregates",
@@ -32,9 +32,9 @@ SECTIONS = {
     "fluvial.client": "Clients of the gateway",
 }
 # Their `__all__` is public too.
-MODULES = {"fluvial.sql": "SQL without asyncio", "fluvial.testing": "Tests without servers"}
+MODULES = {"fluvial.serving.sql": "SQL without asyncio", "fluvial.testing": "Tests without servers"}
 # The public methods of other classes are for the planner and the engine.
-WITH_METHODS = ("fluvial.library", "fluvial.client", "fluvial.testing", "fluvial.sql")
+WITH_METHODS = ("fluvial.library", "fluvial.client", "fluvial.testing", "fluvial.serving.sql")
 TABLES = {"Args": "argument", "Attributes": "attribute", "Raises": "error"}
 LINE_WIDTH = 100
 

@@ -5,9 +5,9 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fluvial.avro.schema import SCHEMA_DIR, load_schema
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import format_duration
+from fluvial.formats.avro.schema import SCHEMA_DIR, load_schema
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

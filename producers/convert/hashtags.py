@@ -13,9 +13,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.arrow_columns import spans_to_arrow
-from fluvial.columnar.columns import string_lists
-from fluvial.columnar.records import Column, StringLists
+from fluvial.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.formats.columnar.columns import string_lists
+from fluvial.formats.columnar.records import Column, StringLists
 
 HASHTAGS = "hashtags"
 

@@ -18,11 +18,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.arrow_columns import spans_to_arrow
-from fluvial.columnar.columns import repeat_text, spans_from_strings
-from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.declare.topics import POSTS
 from fluvial.errors import SettingsError
+from fluvial.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.settings import GatewaySettings

@@ -13,11 +13,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.avro.sql_types import SqlType
-from fluvial.avro.sql_values import column_of, find_misfits, member_values, stored_values
-from fluvial.columnar.arrow_columns import mask_of
-from fluvial.columnar.columns import take_or_null
-from fluvial.columnar.records import Column, Doubles
+from fluvial.formats.avro.sql_types import SqlType
+from fluvial.formats.avro.sql_values import column_of, find_misfits, member_values, stored_values
+from fluvial.formats.columnar.arrow_columns import mask_of
+from fluvial.formats.columnar.columns import take_or_null
+from fluvial.formats.columnar.records import Column, Doubles
 from fluvial.producers.convert.sql_scalars import as_text, describe_misfit, store_scalar
 from fluvial.producers.convert.time_formats import AUTO, parse_formatted
 from fluvial.producers.convert.times import TimeRules

@@ -9,8 +9,8 @@ from decimal import Context, Decimal, Inexact, InvalidOperation
 from typing import Any
 from uuid import UUID
 
-from fluvial.avro.sql_types import SqlType
-from fluvial.avro.sql_values import encode_integer
+from fluvial.formats.avro.sql_types import SqlType
+from fluvial.formats.avro.sql_values import encode_integer
 from fluvial.producers.convert.written_values import EXACT_DIGITS, WrittenBytes, WrittenNumber
 
 _EPOCH_DAY = date(1970, 1, 1).toordinal()

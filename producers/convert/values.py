@@ -17,9 +17,20 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.arrow_columns import mask_of, spans_from_arrow
-from fluvial.columnar.columns import concat_spans, spans_from_strings
-from fluvial.columnar.records import I64, U8, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists, is_null
+from fluvial.formats.columnar.arrow_columns import mask_of, spans_from_arrow
+from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
+from fluvial.formats.columnar.records import (
+    I64,
+    U8,
+    Column,
+    DoubleLists,
+    Doubles,
+    Longs,
+    Mask,
+    Spans,
+    StringLists,
+    is_null,
+)
 from fluvial.producers.convert.times import TimeRules, times_from_arrow, times_from_text
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows

@@ -8,9 +8,9 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.avro.sql_types import TIMESTAMPTZ
-from fluvial.columnar.records import RecordColumns
 from fluvial.declare.external import External
+from fluvial.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.debezium_values import is_unavailable

@@ -6,14 +6,14 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES
-from fluvial.columnar.columns import repeat_text, values_of
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.declare.external import METRIC, UNIT, VALUE, Format
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES
+from fluvial.formats.columnar.columns import repeat_text, values_of
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null, take
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.mapping import PayloadError, PayloadMapping

@@ -15,7 +15,6 @@ from typing import NoReturn
 
 import numpy as np
 
-from fluvial.avro.schema import DatumWriter, RegistryUnavailableError
 from fluvial.diagnostics import failpoints
 from fluvial.errors import (
     CorruptRecordBatchError,
@@ -25,6 +24,7 @@ from fluvial.errors import (
     PublishError,
     TransportError,
 )
+from fluvial.formats.avro.schema import DatumWriter, RegistryUnavailableError
 from fluvial.producers.external.conversion import Conversion, Converter
 from fluvial.producers.external.erased_ids import ErasedIdFilter, read_erased_ids
 from fluvial.producers.external.history import CopyDeclaration

@@ -5,10 +5,10 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
-from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
+from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.producers.convert.mapping import PayloadError
 from fluvial.producers.external.cells import RecordFormat, find_value
 from fluvial.producers.external.debezium_values import decode_untyped, is_unavailable

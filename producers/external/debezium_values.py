@@ -7,7 +7,7 @@ import re
 from typing import Any
 from uuid import UUID
 
-from fluvial.avro.sql_types import TIMESTAMPS, SqlType
+from fluvial.formats.avro.sql_types import TIMESTAMPS, SqlType
 from fluvial.producers.external.logical_types import LogicalType, decode_decimal
 
 _PLACEHOLDER = "__debezium_unavailable_value"

@@ -8,10 +8,10 @@ from uuid import UUID
 
 import numpy as np
 
-from fluvial.avro.header_ids import SCHEMA_ID_HEADER
-from fluvial.avro.schema import UnknownSchemaError
-from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.declare.external import Format
+from fluvial.formats.avro.header_ids import SCHEMA_ID_HEADER
+from fluvial.formats.avro.schema import UnknownSchemaError
+from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.sampling import FORMATS, find_frame
 from fluvial.transport.record_batches import header_values

@@ -13,9 +13,9 @@ from dataclasses import asdict, dataclass
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
 from fluvial.declare.topics import SOURCE_SUFFIX, Topic
 from fluvial.errors import TransportError
+from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, Spans, StringLists
 from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_fields
 from fluvial.settings import KafkaSettings

@@ -9,15 +9,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.avro.sql_types import RECORD_TIME
-from fluvial.avro.tables import TableRules
-from fluvial.columnar.arrow import UTC_MS, spans_to_binary
-from fluvial.columnar.arrow_columns import mask_of
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.declare.external import HEADERS, KEY, METRIC, OFFSET, PARTITION, TIMESTAMP, UNIT, VALUE, template_parts
 from fluvial.declare.topics import Topic
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.sql_types import RECORD_TIME
+from fluvial.formats.avro.tables import TableRules
+from fluvial.formats.columnar.arrow import UTC_MS, spans_to_binary
+from fluvial.formats.columnar.arrow_columns import mask_of
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import I64, Column, Longs, Mask, RecordColumns, RowError, Spans, is_null
 from fluvial.producers.convert.json_scanner import LIST, NESTED_LIST, OBJECT
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.time_formats import AUTO, TimePatternError, check_format

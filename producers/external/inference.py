@@ -11,11 +11,11 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fluvial.avro.sql_types import TIMESTAMPTZ
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import RecordColumns
 from fluvial.declare.external import KEY, TIMESTAMP, External, Format
 from fluvial.declare.topics import Topic
+from fluvial.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import NO_ZONE, UNCLEAR_DATE, TimeRules, times_from_text
 from fluvial.producers.convert.values import hold_numbers

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.avro.decode_kernel import FRAME
-from fluvial.columnar.records import RecordColumns, RowError, Spans
+from fluvial.formats.avro.decode_kernel import FRAME
+from fluvial.formats.columnar.records import RecordColumns, RowError, Spans
 from fluvial.producers.convert.json_scanner import MAX_DEPTH, SCALAR, SCANNED, ScanOutput, build_tree, scan_json
 from fluvial.producers.convert.written_values import WrittenNumber
 from fluvial.producers.external.cells import DECODE, Cells, cells_of_documents

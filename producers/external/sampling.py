@@ -6,12 +6,12 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from uuid import UUID
 
-from fluvial.avro.decode_kernel import FRAME
-from fluvial.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
-from fluvial.avro.schema import UnknownSchemaError
-from fluvial.columnar.records import RecordColumns, before_offset
 from fluvial.declare.external import Format
 from fluvial.errors import FluvialError, TransportError
+from fluvial.formats.avro.decode_kernel import FRAME
+from fluvial.formats.avro.header_ids import SCHEMA_ID_HEADER, schema_id_of
+from fluvial.formats.avro.schema import UnknownSchemaError
+from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.reading import LogReader, read_batches

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from fluvial.columnar.columns import concat_spans
+from fluvial.formats.columnar.columns import concat_spans
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.transport.dead_letters import DeadLetter
 

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.avro.sql_types import TOMBSTONE
-from fluvial.columnar.records import I64, Mask, RecordColumns
+from fluvial.formats.avro.sql_types import TOMBSTONE
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.producers.external.avro_format import PrimitiveDatum
 from fluvial.producers.external.cells import RecordFormat, find_value
 from fluvial.producers.external.json_format import JsonFormat

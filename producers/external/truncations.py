@@ -4,8 +4,8 @@ from functools import cache
 
 import numpy as np
 
-from fluvial.columnar.columns import concat_spans, spans_from_strings
-from fluvial.columnar.records import I64, Mask, Spans
+from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
+from fluvial.formats.columnar.records import I64, Mask, Spans
 from fluvial.transport.partitioner import partition_for
 
 # The record key of a converted truncation. Its copies have a number after this.

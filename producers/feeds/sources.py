@@ -23,8 +23,8 @@ from websockets.exceptions import ConnectionClosed, InvalidHandshake
 from websockets.typing import Subprotocol
 
 from fluvial import __version__
-from fluvial.avro.schema import load_schema
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.schema import load_schema
 from fluvial.producers.feeds.messages import (
     GAP_MS,
     POSTS,

@@ -5,7 +5,7 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import replace
 
-from fluvial.columnar.records import Column
+from fluvial.formats.columnar.records import Column
 from fluvial.producers.convert.times import NO_ZONE
 from fluvial.producers.convert.values import DECIMAL_HINT, has_thousands_with_points, is_text
 from fluvial.producers.files.clocks import find_clock

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import numpy as np
 
-from fluvial.avro.sql_types import MICROS
-from fluvial.columnar.hashing import hash_spans
-from fluvial.columnar.records import I64, is_null
+from fluvial.formats.avro.sql_types import MICROS
+from fluvial.formats.columnar.hashing import hash_spans
+from fluvial.formats.columnar.records import I64, is_null
 from fluvial.producers.convert.mojibake import find_mojibake, repair_text
 from fluvial.producers.event_topics import EventIdentity
 from fluvial.producers.files.conflicts import describe_lines, hash_columns, identity_fields

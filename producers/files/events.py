@@ -15,11 +15,11 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.avro.encoder import Encoder
-from fluvial.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
-from fluvial.columnar.columns import concat_spans, repeat_text, spans_from_strings
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.arrow_columns import column_to_arrow, mask_of, spans_from_arrow
+from fluvial.formats.columnar.columns import concat_spans, repeat_text, spans_from_strings
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.list_texts import lists_in_texts
 from fluvial.producers.convert.mojibake import repair_cells

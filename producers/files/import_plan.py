@@ -7,9 +7,9 @@ from difflib import get_close_matches
 
 import pyarrow as pa
 
-from fluvial.avro.tables import TableRules
-from fluvial.columnar.columns import double_lists, string_lists
-from fluvial.columnar.records import Column
+from fluvial.formats.avro.tables import TableRules
+from fluvial.formats.columnar.columns import double_lists, string_lists
+from fluvial.formats.columnar.records import Column
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.time_formats import AUTO
 from fluvial.producers.convert.times import TimeRules

@@ -10,9 +10,9 @@ from pathlib import Path
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.arrow_columns import spans_to_arrow
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.records import Column, Doubles, Longs, Spans, take
+from fluvial.formats.columnar.arrow_columns import spans_to_arrow
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.records import Column, Doubles, Longs, Spans, take
 from fluvial.producers.files.checks import DataCheck
 from fluvial.producers.files.event_notes import EventNotes
 from fluvial.producers.files.event_order import EventSorter

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import I64
 from fluvial.errors import FluvialError
+from fluvial.formats.columnar.records import I64
 from fluvial.producers.files.rejections import RejectedLine
 
 if TYPE_CHECKING:

@@ -16,8 +16,8 @@ import httpx
 import jwt
 
 from fluvial.errors import SettingsError
+from fluvial.serving.web.keys import ANONYMOUS, Grant, KeyFile
 from fluvial.settings import GatewaySettings
-from fluvial.web.keys import ANONYMOUS, Grant, KeyFile
 
 log = logging.getLogger(__name__)
 

@@ -16,8 +16,8 @@ import pyarrow as pa
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import FluvialError
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.producers.convert.written_values import parse_float
 from fluvial.producers.gateway.ingest import (
     MEDIUM_BATCH_BYTES,

@@ -15,17 +15,17 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health
 from grpc_reflection.v1alpha import reflection
 
-from fluvial.columnar.columns import spans_from_strings, string_lists
-from fluvial.columnar.records import Column, Doubles, Longs
 from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.errors import FluvialError
+from fluvial.formats.columnar.columns import spans_from_strings, string_lists
+from fluvial.formats.columnar.records import Column, Doubles, Longs
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.ingest import BatchCheck, BatchRejectedError, IngestService, RejectionKind, log_error
 from fluvial.producers.gateway.validation import EventValidator, ValidatedBatch, frame_events
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.web.keys import Grant
-from fluvial.web.loopback import USE_KEYS_HINT, forwarded_request
+from fluvial.serving.web.keys import Grant
+from fluvial.serving.web.loopback import USE_KEYS_HINT, forwarded_request
 
 # The minimum size of a batch in a stream's window: even an empty batch has a cost.
 BATCH_BYTES = 256

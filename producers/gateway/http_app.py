@@ -48,8 +48,8 @@ from fluvial.producers.gateway.ingest import (
     UnknownFormatError,
 )
 from fluvial.producers.gateway.metrics import BridgeCounts, ingest_metrics
+from fluvial.serving.web.keys import Grant
 from fluvial.stream_apps.pipelines.declare.lookups import TOPIC_PREFIX
-from fluvial.web.keys import Grant
 
 log = logging.getLogger(__name__)
 

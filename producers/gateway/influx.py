@@ -23,7 +23,7 @@ from fluvial.diagnostics.traces import CALLER, TRACEPARENT
 from fluvial.producers.gateway.bodies import LINE_PROTOCOL_OBJECTS, read_body, reserve_parsed, respond
 from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService, RejectionKind
 from fluvial.producers.gateway.validation import EpochMs, EventValidator, UnparsedEvent, ValidatedBatch
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 
 SENSOR_TAGS = ("sensor_id", "sensor", "device_id", "device", "entity_id", "host")
 # Nanoseconds per unit. Version 1 of the API uses the short names, version 2 the long ones.

@@ -11,15 +11,15 @@ from pathlib import Path
 from traceback import extract_tb
 from typing import Any, Literal
 
-from fluvial.avro.schema import RegistryUnavailableError
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import ArrayHistogram
 from fluvial.diagnostics.traces import NO_TRACING, Tracer
 from fluvial.errors import FluvialError, PublishError
+from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.producers.gateway.device_times import replace_implausible_times
 from fluvial.producers.gateway.validation import EventValidator, RejectedEvent, SchemaNotCachedError, ValidatedBatch
+from fluvial.serving.web.keys import Grant, RateLimiter
 from fluvial.transport.publisher import Publisher, publish_traced
-from fluvial.web.keys import Grant, RateLimiter
 
 RejectionKind = Literal["busy", "unavailable", "denied", "invalid", "too-large", "unknown-topic", "closing"]
 

@@ -9,8 +9,8 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.arrow import spans_to_binary
-from fluvial.columnar.records import F64, I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.formats.columnar.arrow import spans_to_binary
+from fluvial.formats.columnar.records import F64, I64, Column, DoubleLists, Doubles, Longs, Spans, StringLists
 from fluvial.producers.convert.json_scanner import (
     ARRAY,
     BLANK,

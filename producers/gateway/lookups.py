@@ -2,11 +2,11 @@
 
 from collections.abc import Mapping
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import SchemaSource
-from fluvial.columnar.records import Column, Spans
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import SchemaSource
+from fluvial.formats.columnar.records import Column, Spans
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.files.rejections import InvalidRows

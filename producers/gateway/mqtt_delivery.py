@@ -21,7 +21,7 @@ from fluvial.producers.gateway.ingest import BatchRejectedError, IngestResult, I
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt_routes import MqttRoute
 from fluvial.producers.gateway.validation import EventValidator, UnparsedEvent, ValidatedBatch
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

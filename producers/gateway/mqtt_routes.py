@@ -14,10 +14,10 @@ from typing import Any
 
 import fastavro
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas
 from fluvial.errors import SettingsError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.producers.convert.mapping import PayloadMapping, metric_names
 from fluvial.producers.convert.written_values import parse_float
 from fluvial.producers.event_topics import EventTopic

@@ -19,14 +19,24 @@ import numpy as np
 import pyarrow as pa
 from fastavro.schema import fingerprint, to_parsing_canonical_form
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
-from fluvial.avro.sql_types import RECORD_TIME
-from fluvial.avro.tables import TableRules
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.records import EARLIEST_MS, I64, Column, Doubles, Longs, Mask, RecordColumns, Spans, take_columns
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import RegistryUnavailableError, SchemaSource
+from fluvial.formats.avro.sql_types import RECORD_TIME
+from fluvial.formats.avro.tables import TableRules
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.records import (
+    EARLIEST_MS,
+    I64,
+    Column,
+    Doubles,
+    Longs,
+    Mask,
+    RecordColumns,
+    Spans,
+    take_columns,
+)
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.hashtags import with_normal_hashtags
 from fluvial.producers.convert.privacy import (

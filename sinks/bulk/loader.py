@@ -11,12 +11,12 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from fluvial.cassandra import DRIVER_ERRORS
 from fluvial.sinks.bulk.ring import read_ring
 from fluvial.sinks.bulk.schema import NotLoadedError, read_schema
 from fluvial.sinks.bulk.sstable import build_sstable
 from fluvial.sinks.bulk.streaming import stream_sstable
 from fluvial.sinks.rows import InsertPlan, RowBatches
+from fluvial.storage.cassandra import DRIVER_ERRORS
 
 log = logging.getLogger(__name__)
 

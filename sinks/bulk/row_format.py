@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.columnar.columns import read_only
-from fluvial.columnar.records import I64, Spans
 from fluvial.compiling import copy_bytes, inlined, kernel, non_negative
+from fluvial.formats.columnar.columns import read_only
+from fluvial.formats.columnar.records import I64, Spans
 from fluvial.sinks.bulk.schema import TableSchema
 from fluvial.sinks.rows import UNSET, RowBatches
 

@@ -14,8 +14,8 @@ import pyarrow.compute as pc
 from cassandra.marshal import uvint_pack
 from cassandra.metadata import Murmur3Token
 
-from fluvial.columnar.arrow_columns import mask_of, spans_to_arrow
-from fluvial.columnar.records import I64, Mask, Spans
+from fluvial.formats.columnar.arrow_columns import mask_of, spans_to_arrow
+from fluvial.formats.columnar.records import I64, Mask, Spans
 from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
 from fluvial.sinks.bulk.schema import ORDERED_AS, NotLoadedError, TableSchema
 from fluvial.sinks.rows import MAX_KEY_BYTES, RowBatches, composite_keys

@@ -37,7 +37,7 @@ _EXPORTS = {
     ),
     "fluvial.client": ("AsyncClient", "Client"),
     "fluvial.library": ("Fluvial", "InvalidEventsError"),
-    "fluvial.query": ("TimeRange",),
+    "fluvial.serving.query": ("TimeRange",),
     "fluvial.stream_apps.pipelines.declare.alert_rules": (
         "AlertRule",
         "RateOfChange",
@@ -111,7 +111,7 @@ if TYPE_CHECKING:
     from fluvial.declare.topics import Topic
     from fluvial.library import Fluvial as Fluvial
     from fluvial.library import InvalidEventsError as InvalidEventsError
-    from fluvial.query import TimeRange as TimeRange
+    from fluvial.serving.query import TimeRange as TimeRange
     from fluvial.stream_apps.pipelines.aggregates import (
         Aggregate,
         Count,

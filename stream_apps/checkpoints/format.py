@@ -17,9 +17,9 @@ import cramjam
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.hashing import hash_blocks
-from fluvial.columnar.record_arrays import mapped
 from fluvial.errors import CheckpointError
+from fluvial.formats.columnar.hashing import hash_blocks
+from fluvial.formats.columnar.record_arrays import mapped
 from fluvial.stream_apps.checkpoints.snapshots import Blocks
 
 FORMAT = 2

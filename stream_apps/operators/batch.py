@@ -6,7 +6,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import I64, EventColumns, Spans, take_columns
+from fluvial.formats.columnar.records import I64, EventColumns, Spans, take_columns
 
 # Kinds of records; `FILTERED` are events that the pipeline's `where` drops.
 EVENT, PARTITION_TICK, KEYED_TICK, FILTERED = 0, 1, 2, 3

@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import I64, Column, Mask, RecordColumns, Spans
 from fluvial.diagnostics.metrics import MetricSpec
+from fluvial.formats.columnar.records import I64, Column, Mask, RecordColumns, Spans
 from fluvial.plan.digests import Fingerprint
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings

@@ -9,17 +9,17 @@ from itertools import product
 
 import pyarrow as pa
 
-from fluvial.archive.erased_values import redact_values
-from fluvial.archive.events import column_name
-from fluvial.archive.locations import storage_at
-from fluvial.archive.reader import RECORDS, Place, open_file
-from fluvial.archive.rewriting import locked_files, rewrite_file, row_groups
-from fluvial.avro.fields import field_kind, without_null
-from fluvial.correct.erase.archives import read_content
-from fluvial.correct.erase.remaining import UNTIL_DELETED, Found, Remaining
-from fluvial.correct.erase.topics import Subject, upstream_topics
+from fluvial.formats.avro.fields import field_kind, without_null
+from fluvial.operations.erase.archives import read_content
+from fluvial.operations.erase.remaining import UNTIL_DELETED, Found, Remaining
+from fluvial.operations.erase.topics import Subject, upstream_topics
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.storage.archive.erased_values import redact_values
+from fluvial.storage.archive.events import column_name
+from fluvial.storage.archive.locations import storage_at
+from fluvial.storage.archive.reader import RECORDS, Place, open_file
+from fluvial.storage.archive.rewriting import locked_files, rewrite_file, row_groups
 from fluvial.stream_apps.pipelines.aggregates.base import FieldValue
 from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

@@ -12,10 +12,10 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.columnar.records import Column
 from fluvial.declare.alerts import SUPPRESSED
 from fluvial.declare.durations import HOUR_MS
+from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import Column
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.marks import AlertMark

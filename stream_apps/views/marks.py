@@ -11,7 +11,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, Mask, RecordColumns
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.views.storage.hashing import hash_rows
 from fluvial.transport.erased import hash_id

@@ -11,9 +11,9 @@ from typing import Self
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, repeat_text, spans_from_strings
-from fluvial.columnar.records import EARLIEST_MS, I64, Column
 from fluvial.diagnostics import metrics
+from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column
 from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch

@@ -23,8 +23,8 @@ from multiprocessing import get_context
 from pathlib import Path
 from urllib.parse import urlencode
 
-from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.cluster.state import PortPicker
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster.state import PortPicker
 
 FLUVIAL = str(Path(sys.executable).parent / "fluvial")
 SENSORS, HOURS = 50, 6

@@ -24,11 +24,11 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError
 from releases import THIS_RELEASE
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import load_schema
-from fluvial.columnar.arrow_columns import spans_from_arrow
 from fluvial.declare.topics import READINGS
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns
 from fluvial.transport.publisher import Publisher

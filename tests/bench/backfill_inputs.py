@@ -7,8 +7,8 @@ from datetime import datetime
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import I64
 from fluvial.declare.durations import HOUR_MS
+from fluvial.formats.columnar.records import I64
 from fluvial.producers.simulation import SimulationRequest, plan_simulation
 from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 

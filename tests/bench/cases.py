@@ -30,7 +30,7 @@ from nexmark_results import FLINK_CASES, VIEW_CASES
 from releases import ENVIRONMENT, THIS_RELEASE
 from workloads import Input, catalog_of
 
-from fluvial.avro.schema import SCHEMA_DIR
+from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.stream_apps.warm_up import compile_all
 
 HERE = Path(__file__).resolve().parent
@@ -226,7 +226,7 @@ def gateway_baseline(bench: Bench) -> Result:
 
 
 def query(bench: Bench) -> Result:
-    """`fluvial.query` from one Cassandra node to Arrow, 17 columns."""
+    """`fluvial.serving.query` from one Cassandra node to Arrow, 17 columns."""
     return _measured_call(bench, "query", "queries", "measure_query", bench.cassandra().model_dump_json())
 
 

@@ -26,7 +26,7 @@ from imports import Measured
 from measured_gateway import EVENT, GRPC_PORT, HTTP_PORT, SCHEMA_ID
 from releases import THIS_RELEASE
 
-from fluvial.avro.schema import load_schema
+from fluvial.formats.avro.schema import load_schema
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import Settings

@@ -18,10 +18,10 @@ import pyarrow.csv
 import pyarrow.parquet
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import load_schema
-from fluvial.columnar.arrow_columns import column_to_arrow
-from fluvial.columnar.records import Column
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.columnar.arrow_columns import column_to_arrow
+from fluvial.formats.columnar.records import Column
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.files.events import EventEncoder
 from fluvial.producers.files.import_plan import ImportRequest, plan_import

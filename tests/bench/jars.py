@@ -8,7 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-from fluvial.cluster.artifacts import (
+from fluvial.errors import ClusterError
+from fluvial.operations.cluster.artifacts import (
     DOWNLOAD_TIMEOUT_SECONDS,
     PARALLEL_DOWNLOADS,
     Artifact,
@@ -16,7 +17,6 @@ from fluvial.cluster.artifacts import (
     resolve,
     sha256_of,
 )
-from fluvial.errors import ClusterError
 from fluvial.paths import cache_dir
 
 LOCK = Path(__file__).with_name("java") / "jars.lock"

@@ -16,17 +16,17 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError, describe_differences, query, read_table
 from join_pipelines import ORDERS, PAYMENTS
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
-from fluvial.columnar.columns import doubles, longs, repeat_text
-from fluvial.columnar.keys import as_key_text, record_keys
-from fluvial.columnar.records import I64, Column, Spans, take
-from fluvial.columnar.strings import joined
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.columns import doubles, longs, repeat_text
+from fluvial.formats.columnar.keys import as_key_text, record_keys
+from fluvial.formats.columnar.records import I64, Column, Spans, take
+from fluvial.formats.columnar.strings import joined
 from fluvial.plan.graph import Catalog
 from fluvial.producers.simulation import random_generator
 from fluvial.producers.ticks import partition_tick
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 from fluvial.transport.publisher import Publisher
 

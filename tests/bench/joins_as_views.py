@@ -20,9 +20,9 @@ import pyarrow as pa
 from view_workloads import START_MS, require_equal, sum_hashes
 
 from fluvial import Count, Declaration, Lookup, Pipeline, Sum, Topic, Tumbling
-from fluvial.avro.encoder import Encoder
-from fluvial.columnar.keys import record_keys
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.keys import record_keys
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import partition_tick

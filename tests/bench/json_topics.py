@@ -19,10 +19,10 @@ from deployments import Deployment, compile_kernels, new_deployment
 from expected_rows import WrongRowsError, describe_differences, query, read_table
 from json_pipelines import ORDERS, SOURCE
 
-from fluvial.cassandra import connected
-from fluvial.columnar.arrow_columns import spans_from_arrow
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.producers.external.names import copier_id
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.storage.cassandra import connected
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import Publisher
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import jars
 
-from fluvial.cluster.java import find_java
+from fluvial.operations.cluster.java import find_java
 
 SOURCES = Path(__file__).resolve().with_name("java")
 JAVA_RELEASE = "17"

@@ -20,13 +20,13 @@ from deployments import Deployment, compile_kernels, new_deployment
 from live_traffic import CLOSING_SLOT, SLOT_MS, SLOTS_PER_STEP, Step, percentile
 from processes import MeasuredFailedError, Service
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import load_schema
-from fluvial.cassandra import connected
-from fluvial.columnar.records import I64, Spans
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.columnar.records import I64, Spans
+from fluvial.storage.cassandra import connected
 from fluvial.transport.publisher import Publisher
 
 SAMPLED_SERIES = 300

@@ -10,13 +10,13 @@ from confluent_kafka import KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 from workloads import Input
 
-from fluvial.api.formats import json_rows
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.columnar.records import Column, Spans
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import Column, Spans
+from fluvial.operations.provision.topics import ensure_topics, topic_specs
 from fluvial.plan.graph import Catalog
-from fluvial.provision.topics import ensure_topics, topic_specs
+from fluvial.serving.api.formats import json_rows
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.pipelines.replay.arrow_rows import result_table
 from fluvial.transport.connection import librdkafka_config

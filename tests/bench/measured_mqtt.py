@@ -15,9 +15,9 @@ SCHEMA_ID = 1
 
 async def bridge(settings_json: str, topic: str, url: str) -> None:
     """Bridge all topics under plants/ until killed."""
-    from fluvial.avro.decoder import Decoder
-    from fluvial.avro.encoder import Encoder
-    from fluvial.avro.schema import StaticSchemas, load_schema
+    from fluvial.formats.avro.decoder import Decoder
+    from fluvial.formats.avro.encoder import Encoder
+    from fluvial.formats.avro.schema import StaticSchemas, load_schema
     from fluvial.producers.gateway.ingest import IngestService
     from fluvial.producers.gateway.metrics import BridgeCounts
     from fluvial.producers.gateway.mqtt import MqttBridge

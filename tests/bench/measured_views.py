@@ -13,7 +13,7 @@ import time
 from faust.types import TP
 from processes import peak_mb
 
-from fluvial.avro.registry import Registry
+from fluvial.formats.avro.registry import Registry
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings

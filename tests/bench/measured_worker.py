@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from faust.types import TP
 from workloads import catalog_of
 
-from fluvial.avro.registry import Registry
+from fluvial.formats.avro.registry import Registry
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings

@@ -23,7 +23,7 @@ from nexmark_flink_queries import FLINK_QUERIES
 from nexmark_queries import QUERIES, declare_view
 from releases import ENVIRONMENT
 
-from fluvial.avro.registry import Registry
+from fluvial.formats.avro.registry import Registry
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings

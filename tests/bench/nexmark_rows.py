@@ -11,11 +11,11 @@ import numpy as np
 import pyarrow as pa
 from expected_rows import SUM_ERROR, WrongRowsError, query
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.registry import Registry
-from fluvial.columnar.arrow_columns import column_to_arrow, spans_to_arrow
-from fluvial.log.sources import TopicSource
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_to_arrow
 from fluvial.settings import Settings
+from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.views.declare.definitions import SqlColumn
 from fluvial.stream_apps.views.plan.database import WINDOW_MACROS
 from fluvial.stream_apps.views.plan.planned import PlannedView

@@ -17,20 +17,20 @@ import load
 import numpy as np
 from workloads import Input, catalog_of
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import Column
 from fluvial.declare.durations import MINUTE_MS
-from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import Column
+from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.operations.provision.deployment import provision
 from fluvial.plan.graph import Catalog
-from fluvial.provision.deployment import provision
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.repair import DeferredLog
 from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings, load_settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
 from fluvial.stream_apps.worker import Worker
 from fluvial.transport.groups import GroupProgress

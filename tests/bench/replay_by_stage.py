@@ -15,10 +15,10 @@ from typing import Any
 import numpy as np
 
 from fluvial import Count, Declaration, Hopping, Increase, Pipeline, Session, Sum, Tumbling
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import Column, RecordColumns, take_columns
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import Column, RecordColumns, take_columns
 from fluvial.stream_apps.pipelines.repair.offline import run_repairs
 from fluvial.stream_apps.pipelines.repair.slices import Surroundings
 from fluvial.stream_apps.pipelines.replay.drivers.choice import new_driver

@@ -22,13 +22,13 @@ import numpy as np
 import processes
 from confluent_kafka.admin import AdminClient
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.columnar.columns import doubles, longs, repeat_text
-from fluvial.columnar.records import I64, Column, EventColumns, Spans
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.columns import doubles, longs, repeat_text
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Spans
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import Settings

@@ -17,15 +17,15 @@ import pandas
 from queries import MINUTES, SENSORS, fill_table
 from sink import DAY_MS, KEYSPACE, empty_table
 
-from fluvial.api.app import api_app
-from fluvial.api.reader import CassandraReader
-from fluvial.api.statements import StatementRunner
-from fluvial.query import iso
-from fluvial.query.cells import load
 from fluvial.run.api import build_api
+from fluvial.serving.api.app import api_app
+from fluvial.serving.api.reader import CassandraReader
+from fluvial.serving.api.statements import StatementRunner
+from fluvial.serving.query import iso
+from fluvial.serving.query.cells import load
+from fluvial.serving.sql import Database, TooMuchToReadError
 from fluvial.settings import Settings, load_settings
 from fluvial.sinks.series_catalogue import rebuild_series
-from fluvial.sql import Database, TooMuchToReadError
 from fluvial.stream_apps.loading import load_catalog
 
 CHARTS, SCANS = 60, 3

@@ -7,7 +7,7 @@ import jvm
 from bench import Bench
 from processes import MeasuredFailedError
 
-from fluvial.cluster import LocalCluster
+from fluvial.operations.cluster import LocalCluster
 
 
 def topic_bytes(cluster: LocalCluster, topic: str) -> int:

@@ -11,8 +11,8 @@ import processes
 from bench import Result
 from view_workloads import CHUNK, WORKLOADS, Log, require_equal, sum_hashes
 
-from fluvial.columnar.records import RecordColumns
 from fluvial.declare.declaration import Declaration
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings

@@ -23,9 +23,9 @@ from releases import ENVIRONMENT
 from spans import Span
 from view_workloads import START_MS, TABLES, WORKLOADS, Log, require_equal, sum_hashes
 
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
+from fluvial.formats.avro.registry import Registry
 from fluvial.library.events import encode_table_rows
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.plan.results import derive_layout
 from fluvial.transport.publisher import Publisher

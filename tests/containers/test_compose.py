@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.cluster.security import BROKER, Security
+from fluvial.operations.cluster.security import BROKER, Security
 from support import stand_ins
 from support.container_engine import IMAGE, ROOT, Container, Engine, compose_program
 from support.office import KEY_OPTIONS, SERVICES, copy_office

@@ -13,8 +13,8 @@ from mysql_mimic.session import Session
 from mysql_mimic.stream import ConnectionClosed, MysqlStream
 from mysql_mimic.types import Capabilities, Commands
 
-from fluvial.api.mysql.server import ClientConnection
-from fluvial.api.mysql.stream import PacketStream
+from fluvial.serving.api.mysql.server import ClientConnection
+from fluvial.serving.api.mysql.stream import PacketStream
 
 UTF8MB4 = 45
 CAPABILITIES = Capabilities.CLIENT_PROTOCOL_41 | Capabilities.CLIENT_SECURE_CONNECTION | Capabilities.CLIENT_PLUGIN_AUTH

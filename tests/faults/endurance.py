@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.cluster import ClusterSpec
+from fluvial.operations.cluster import ClusterSpec
 from support.servers import own_cluster
 from support.trials.endurance import EnduranceTrial
 from support.trials.report import RECORD, SEED

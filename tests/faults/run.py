@@ -20,7 +20,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from fluvial.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from support.soak_failures import keep
 from support.trials import devices, report
 from support.trials.devices import DeviceTrial

@@ -14,8 +14,8 @@ import pytest
 from confluent_kafka import IsolationLevel, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from fluvial.avro.schema import load_schema, read_datum
 from fluvial.diagnostics import failpoints
+from fluvial.formats.avro.schema import load_schema, read_datum
 from fluvial.plan.graph import DEAD_LETTER
 from fluvial.producers.external import copier
 from fluvial.producers.external.names import position_topic

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 from confluent_kafka import Producer
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.cassandra import connected
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.oracle.comparison import TableReader
 from fluvial.transport.connection import librdkafka_config
 from support import joins

@@ -6,7 +6,7 @@ import time
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from fluvial.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
+from fluvial.operations.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from confluent_kafka.admin import AdminClient
 
-from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.cluster.servers.kafka import KafkaBroker
 from fluvial.errors import PublishError
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster.servers.kafka import KafkaBroker
 from fluvial.settings import KafkaSettings
 from fluvial.transport import producer
 from fluvial.transport.connection import librdkafka_config

@@ -10,8 +10,8 @@ from aiokafka import TopicPartition as Assigned
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.cluster.servers.kafka import KafkaBroker
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster.servers.kafka import KafkaBroker
 from fluvial.settings import KafkaSettings
 from fluvial.transport.app import BatchApp
 from fluvial.transport.connection import aiokafka_config, librdkafka_config

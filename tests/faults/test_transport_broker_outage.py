@@ -11,10 +11,10 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fluvial.cluster import LocalCluster
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import Spans
+from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import KafkaSettings
 from fluvial.transport.app import BatchApp
 from fluvial.transport.publisher import Publisher

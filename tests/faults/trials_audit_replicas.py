@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 from cassandra.query import SimpleStatement
 
-from fluvial.cassandra import connected
-from fluvial.cluster import LocalCluster
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import AuditError
+from fluvial.operations.audit.auditor import Audit, Auditor, views
+from fluvial.operations.audit.options import RowAuditOptions
+from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.oracle.comparison import NODE_LOCAL
-from fluvial.verify.audit.auditor import Audit, Auditor, views
-from fluvial.verify.audit.options import RowAuditOptions
 from support.deployment import BASE, MINUTE, Deployment, deployment, sample_records
 
 pytestmark = [

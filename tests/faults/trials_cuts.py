@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.cluster.servers.cassandra import NODE_HOSTS
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS
 from support.proxy import Proxy
 from support.trials.report import Outcome
 from support.trials.requests import KEYS, Writer, compare_log, during, prepare_rows, request_loops

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.cluster import LocalCluster
 from fluvial.errors import TransportError
+from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import KafkaSettings
 from fluvial.transport.admin import KafkaAdmin
 from support.transport import produce

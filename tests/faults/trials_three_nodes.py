@@ -7,8 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import pytest
 
-from fluvial.cluster import LocalCluster
-from fluvial.cluster.servers.cassandra import NODE_HOSTS
+from fluvial.operations.cluster import LocalCluster
+from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS
 from support.trials.report import SEED, Outcome
 from support.trials.requests import KEYS, RequestLoop, during, prepare_rows, request_loops
 from support.waiting import until

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from support.servers import own_cluster
 from support.trials.report import SEED
 from support.trials.servers import Quorum

@@ -5,10 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from fluvial.operations.audit.ledger import read_ledger
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.stream_apps.shipped import SITE_DAY
-from fluvial.verify.audit.ledger import read_ledger
 from support.commands import Commands, environment
 from support.deployment import BASE, MINUTE, configured, declare, deployment, reading_record
 

@@ -6,9 +6,9 @@ import signal
 import pyarrow.csv
 import pytest
 
-from fluvial.cassandra import connected
+from fluvial.operations.audit.ledger import read_ledger
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.verify.audit.ledger import read_ledger
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.real_data import microclimate

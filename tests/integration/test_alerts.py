@@ -15,11 +15,11 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
-from fluvial.cassandra import connected
 from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import ProducerRecord, Publisher

@@ -18,18 +18,18 @@ import numpy as np
 import pyarrow.ipc
 import pytest
 
-from fluvial.api.app import api_app
-from fluvial.api.live import LiveHub, ResultTopics
-from fluvial.api.reader import CassandraReader
-from fluvial.avro.schema import StaticSchemas
-from fluvial.cassandra import connect, connected
+from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.run.api import build_api
+from fluvial.serving.api.app import api_app
+from fluvial.serving.api.live import LiveHub, ResultTopics
+from fluvial.serving.api.reader import CassandraReader
+from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import ApiSettings, CassandraSettings, KafkaSettings, RegistrySettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.writer import CassandraWriter
+from fluvial.storage.cassandra import connect, connected
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
-from fluvial.web.keys import KeyFile
 from support.api import api_client
 from support.markdown import Command, steps
 from support.ports import PORTS

@@ -13,9 +13,15 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.archive.archiver import Archiver, FileRolling
-from fluvial.archive.reader import ArchiveError, archived_bounds, archived_files, archived_partitions, read_archive
 from fluvial.settings import KafkaSettings
+from fluvial.storage.archive.archiver import Archiver, FileRolling
+from fluvial.storage.archive.reader import (
+    ArchiveError,
+    archived_bounds,
+    archived_files,
+    archived_partitions,
+    read_archive,
+)
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.record_batches import all_headers

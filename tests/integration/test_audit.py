@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from fluvial.cli import main
+from fluvial.operations.audit import auditor
+from fluvial.operations.audit.ledger import read_ledger
 from fluvial.settings import Settings
 from fluvial.transport.publisher import ProducerRecord
-from fluvial.verify.audit import auditor
-from fluvial.verify.audit.ledger import read_ledger
 from support.deployment import BASE, MINUTE, Deployment, deployment, reading_record, sample_records
 
 pytestmark = [

@@ -9,19 +9,19 @@ from typing import Any
 import pytest
 from confluent_kafka import TopicPartition
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
 from fluvial.cli.audit import _audit_as_json, _audit_as_text
 from fluvial.diagnostics.progress import no_report
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.operations.audit.auditor import Audit
+from fluvial.operations.audit.copies import AuditedCopy, audit_copies
+from fluvial.operations.audit.copy_comparison import CopyOutcome
 from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.producers.external.names import position_topic
 from fluvial.producers.external.positions import read_positions
 from fluvial.run.external import open_copiers
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.verify.audit.auditor import Audit
-from fluvial.verify.audit.copies import AuditedCopy, audit_copies
-from fluvial.verify.audit.copy_comparison import CopyOutcome
 from support.deployment import configured
 from support.external import NOON_MS, schema_with
 from support.other_systems import CopyDeployment, copy_deployment, source_topic

@@ -9,9 +9,9 @@ from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import FallthroughRetryPolicy, RetryPolicy, TokenAwarePolicy
 from cassandra.protocol import ConfigurationException
 
-from fluvial.cassandra import CassandraError, connect, connected
-from fluvial.provision.tables import ensure_keyspace
+from fluvial.operations.provision.tables import ensure_keyspace
 from fluvial.settings import CassandraSettings
+from fluvial.storage.cassandra import CassandraError, connect, connected
 from support.servers import unique_keyspace
 from support.waiting import until
 

@@ -11,15 +11,15 @@ import pytest
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.cassandra import connected
 from fluvial.diagnostics import failpoints
-from fluvial.log.bounds import read_logs
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.provision.topics import delete_topics
 from fluvial.producers.ticks import keyed_tick, partition_tick
-from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config

@@ -8,7 +8,7 @@ import pytest
 from confluent_kafka.admin import AdminClient
 
 from fluvial.diagnostics import failpoints
-from fluvial.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
+from fluvial.operations.provision.topics import CHECKPOINT_BYTES, TopicSpec, ensure_topics
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.checkpoints.store import CheckpointStats, CheckpointStore, StateId, read_topic

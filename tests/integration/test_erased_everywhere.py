@@ -12,10 +12,10 @@ import pytest
 import typer
 from confluent_kafka import Producer
 
-from fluvial.api.app import document
 from fluvial.cli import build_app
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.serving.api.app import document
 from fluvial.transport.connection import librdkafka_config
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment

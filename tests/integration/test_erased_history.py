@@ -9,8 +9,8 @@ import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import TopicPartition
 
-from fluvial.correct.rebuild.deployed import _read_checkpoints
-from fluvial.log.bounds import read_logs
+from fluvial.operations.rebuild.deployed import _read_checkpoints
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
 from fluvial.transport.admin import admin_client

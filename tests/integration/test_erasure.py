@@ -14,11 +14,11 @@ from cassandra import ReadFailure
 from cassandra.query import BatchStatement, BatchType
 from confluent_kafka import Producer
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.cassandra import connected
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config

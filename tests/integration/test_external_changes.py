@@ -11,9 +11,9 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from fluvial.diagnostics import failpoints
+from fluvial.operations.provision.topics import delete_topics
 from fluvial.producers.external.names import copier_id, position_topic
 from fluvial.producers.external.positions import read_position
-from fluvial.provision.topics import delete_topics
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import KafkaAdmin
@@ -187,7 +187,7 @@ def test_a_copy_and_an_erasure_without_recorded_details(shop: Shop, monkeypatch:
     shop.send([9], "ada")
     shop.run()
     with monkeypatch.context() as patch:
-        patch.setattr("fluvial.correct.erase.run.store_erased_ids", lambda *_: None)
+        patch.setattr("fluvial.operations.erase.run.store_erased_ids", lambda *_: None)
         shop.run("erase", "--key", "id=ada", "--yes")
     *_, last = read_to_end(shop.settings.kafka, position_topic(shop.topic), 1)
     position = json.loads(last.value() or b"")

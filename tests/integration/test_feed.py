@@ -13,8 +13,8 @@ from typing import Any
 
 import pytest
 
-from fluvial.avro.schema import SCHEMA_DIR
-from fluvial.provision.deployment import provision
+from fluvial.formats.avro.schema import SCHEMA_DIR
+from fluvial.operations.provision.deployment import provision
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry

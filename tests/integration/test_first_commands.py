@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.cluster import LocalCluster
+from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings
 from fluvial.transport.admin import KafkaAdmin
 from support.commands import Commands, environment

@@ -13,7 +13,7 @@ import httpx
 import pytest
 
 from fluvial.client import Client, sender
-from fluvial.provision.deployment import provision
+from fluvial.operations.provision.deployment import provision
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import Settings

@@ -15,7 +15,7 @@ import httpx
 import psutil
 import pytest
 
-from fluvial.provision.deployment import provision
+from fluvial.operations.provision.deployment import provision
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import Settings

@@ -17,8 +17,8 @@ import fastavro
 import httpx
 import pytest
 
-from fluvial.avro.schema import load_schema
-from fluvial.provision.deployment import provision
+from fluvial.formats.avro.schema import load_schema
+from fluvial.operations.provision.deployment import provision
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from support.gateway_process import GatewayProcess

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import paho.mqtt.client as paho
 import pytest
 
-from fluvial.provision.deployment import provision
+from fluvial.operations.provision.deployment import provision
 from fluvial.schemas import sparkplug_pb2 as pb
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog

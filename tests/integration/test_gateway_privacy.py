@@ -11,7 +11,7 @@ import httpx
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from fluvial.provision.deployment import provision
+from fluvial.operations.provision.deployment import provision
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
 from fluvial.settings import KafkaSettings, Settings

@@ -13,10 +13,10 @@ from typing import Any
 
 import pytest
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import load_schema
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.declare.declaration import Declaration
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import pseudonym_keys
 from fluvial.producers.event_topics import completing_pipelines, event_topic

@@ -11,10 +11,10 @@ from confluent_kafka import TopicPartition
 
 from fluvial import Fluvial
 from fluvial.cli.status_view import pipeline_as_text
-from fluvial.correct.rebuild import ChangeError
-from fluvial.log.bounds import read_logs
-from fluvial.monitoring.pipeline import PipelineObserver
-from fluvial.provision.topics import delete_topics
+from fluvial.operations.monitoring.pipeline import PipelineObserver
+from fluvial.operations.provision.topics import delete_topics
+from fluvial.operations.rebuild import ChangeError
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
 from fluvial.transport.admin import admin_client

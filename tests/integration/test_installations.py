@@ -80,6 +80,6 @@ def test_installation_runs_an_example(
         if source == "wheel":  # what is fetched on first use does not depend on the source
             printed_by("fluvial plot trips van-1 --from 2026-05-04 --to 2026-05-05 -o trips.png", folder, variables)
             assert (folder / "trips.png").read_bytes().startswith(b"\x89PNG")
-            find_java = "python -c 'from fluvial.cluster.java import find_java; print(find_java())'"
+            find_java = "python -c 'from fluvial.operations.cluster.java import find_java; print(find_java())'"
             assert printed_by(f'"$({find_java})" --version', folder, variables).startswith("openjdk 21")
     shutil.rmtree(venv)

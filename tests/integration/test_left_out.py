@@ -8,10 +8,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
+from fluvial.operations.audit.ledger import read_ledger
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
 from fluvial.transport.admin import admin_client
 from fluvial.transport.messages import write_records
-from fluvial.verify.audit.ledger import read_ledger
 from support.view_deployments import ViewDeployment, deployed_views
 
 pytestmark = [pytest.mark.integration, pytest.mark.extended]

@@ -13,12 +13,12 @@ from cassandra import OperationTimedOut, Timeout, Unavailable
 from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import CassandraError, connected
-from fluvial.cluster import ClusterSpec, LocalCluster, artifacts
-from fluvial.cluster.java import ClassArchive, find_java
-from fluvial.monitoring.servers import KafkaStatus, NotAnswering, kafka_status, read_status
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.cluster import ClusterSpec, LocalCluster, artifacts
+from fluvial.operations.cluster.java import ClassArchive, find_java
+from fluvial.operations.monitoring.servers import KafkaStatus, NotAnswering, kafka_status, read_status
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
+from fluvial.storage.cassandra import CassandraError, connected
 from support.commands import Commands
 from support.unreachable import closed_port
 from support.waiting import until

@@ -12,21 +12,21 @@ from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
 from fastavro import parse_schema, schemaless_reader
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import SCHEMA_DIR
-from fluvial.cassandra import connected
 from fluvial.errors import CheckpointError
-from fluvial.provision.tables import statements
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import SCHEMA_DIR
+from fluvial.operations.provision.tables import statements
+from fluvial.operations.stores import losses, watch
+from fluvial.operations.stores.losses import StoreLostError, find_losses
+from fluvial.operations.stores.marks import read_marks, write_marks
 from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.transport.admin import admin_client
 from fluvial.transport.erased import store_erased
 from fluvial.transport.publisher import ProducerRecord
-from fluvial.verify.stores import losses, watch
-from fluvial.verify.stores.losses import StoreLostError, find_losses
-from fluvial.verify.stores.marks import read_marks, write_marks
 from support.deployment import BASE, MINUTE, Deployment, configured, create_topics, deployment, reading
 from support.messages import read_to_end
 from support.transport import committed, eventually, running

@@ -11,13 +11,13 @@ from typing import Any
 import pyarrow.dataset
 import pytest
 
-from fluvial.api.app import api_app
-from fluvial.api.reader import CassandraReader
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.cassandra import connected
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
 from fluvial.run.api import build_api
+from fluvial.serving.api.app import api_app
+from fluvial.serving.api.reader import CassandraReader
 from fluvial.settings import ApiSettings, Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from fluvial.transport.record_batches import TICK_HEADER

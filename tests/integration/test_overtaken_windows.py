@@ -6,13 +6,13 @@ from collections.abc import Iterable
 import pytest
 
 from fluvial import Calendar, Declaration, Pipeline, Sum, Tumbling
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS, HOUR_MS
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.provision.deployment import provision
 from fluvial.plan.graph import Catalog
-from fluvial.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.deployment import READING, configured, reading, separate_deployment
 

@@ -22,19 +22,19 @@ import pytest
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient
 
-from fluvial.avro.registry import Registry
-from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.cluster.artifacts import read_lock, resolve
-from fluvial.cluster.java import find_java
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import ProvisioningError, TransportError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.operations.audit.ledger import read_ledger
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster.artifacts import read_lock, resolve
+from fluvial.operations.cluster.java import find_java
 from fluvial.settings import RegistrySettings, Settings, load_settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.messages import write_records
 from fluvial.transport.publisher import Publisher
-from fluvial.verify.audit.ledger import read_ledger
 from support.commands import Commands
 from support.ports import PORTS
 from support.waiting import until

@@ -10,10 +10,10 @@ import fastavro
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from fluvial.cluster.artifacts import read_lock, resolve
-from fluvial.cluster.java import find_java
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.provision.topics import TopicSpec, delete_topics, ensure_topics
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.operations.cluster.artifacts import read_lock, resolve
+from fluvial.operations.cluster.java import find_java
+from fluvial.operations.provision.topics import TopicSpec, delete_topics, ensure_topics
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.partitioner import murmur2, partition_for

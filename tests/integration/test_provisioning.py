@@ -10,18 +10,18 @@ import pytest
 from confluent_kafka.admin import AdminClient
 from confluent_kafka.schema_registry import SchemaRegistryClient
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import UnknownSchemaError
-from fluvial.cassandra import connected
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.declare.tables import Table
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import UnknownSchemaError
+from fluvial.operations.provision import Finding, ProvisioningReport
+from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.plan.graph import Catalog
-from fluvial.provision import Finding, ProvisioningReport
-from fluvial.provision.deployment import provision
-from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC
 from fluvial.settings import RegistrySettings, Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Tumbling
 from fluvial.transport.connection import librdkafka_config

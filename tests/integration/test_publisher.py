@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 from confluent_kafka import Consumer, Message, TopicPartition
 
-from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
+from fluvial.formats.columnar.records import Spans
 from fluvial.producers.ticks import partition_tick
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_config

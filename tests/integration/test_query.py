@@ -12,15 +12,15 @@ import pyarrow.parquet
 import pytest
 from typer.testing import CliRunner, Result
 
-from fluvial.cassandra import connect, connected
 from fluvial.cli import build_app
-from fluvial.columnar.columns import doubles
-from fluvial.columnar.records import Column
 from fluvial.errors import FluvialError
+from fluvial.formats.columnar.columns import doubles
+from fluvial.formats.columnar.records import Column
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import row_batches
 from fluvial.sinks.tables import prepare_insert, result_target
 from fluvial.sinks.writer import CassandraWriter
+from fluvial.storage.cassandra import connect, connected
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.running_sink import minute_columns, shipped_tables
 

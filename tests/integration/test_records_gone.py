@@ -8,11 +8,12 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
-from fluvial.avro.registry import Registry
-from fluvial.correct.rebuild.deployed import delete_checkpoints
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.diagnostics.progress import ProgressStep
 from fluvial.errors import CheckpointError
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.audit.ledger import read_ledger
+from fluvial.operations.rebuild.deployed import delete_checkpoints
 from fluvial.run.together import run_until_caught_up
 from fluvial.run.worker import build_worker
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
@@ -21,7 +22,6 @@ from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.gaps import AcceptedGaps, MissingOffsetsError
 from fluvial.transport.publisher import ProducerRecord
-from fluvial.verify.audit.ledger import read_ledger
 from support.commands import Commands, environment
 from support.deployment import Deployment, deployment, isolated_pipeline, reading, sample_records
 from support.metrics_port import Scrape, free_port, get, scrape

@@ -10,19 +10,19 @@ from typing import Any
 import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
-from fluvial.parsing.timestamps import iso_from_ms
-from fluvial.provision.deployment import provision
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.audit.ledger import read_ledger
+from fluvial.operations.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.verify.audit.ledger import read_ledger
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
 from support.waiting import until

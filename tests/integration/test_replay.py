@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from fluvial.archive.reader import archived_partitions, read_archive
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.operations.provision.deployment import provision
 from fluvial.plan.graph import Catalog
-from fluvial.provision.deployment import provision
 from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
+from fluvial.storage.archive.reader import archived_partitions, read_archive
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline

@@ -11,12 +11,12 @@ from dataclasses import replace
 
 import pytest
 
-from fluvial.cassandra import connected
-from fluvial.correct.erase import Erasure
-from fluvial.correct.erase import run as erasure_run
-from fluvial.log.replays import ReplayRecords
-from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.operations.erase import Erasure
+from fluvial.operations.erase import run as erasure_run
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
+from fluvial.storage.log.replays import ReplayRecords
 from fluvial.stream_apps.pipelines.replay.writing import RowWriter
 from support.commands import Commands, environment
 from support.deployment import BASE, MINUTE, Deployment, configured, deployment, reading_record

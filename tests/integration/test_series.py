@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from fluvial.cassandra import connected
 from fluvial.cli import build_app
-from fluvial.parsing.timestamps import ms_from_datetime, parse_time
-from fluvial.query import Position, TimeRange, describe_table, non_empty_tables, plan, series
-from fluvial.query.reader import read, read_latest
-from fluvial.query.tables import SHARDS, all_series
+from fluvial.formats.parsing.timestamps import ms_from_datetime, parse_time
+from fluvial.serving.query import Position, TimeRange, describe_table, non_empty_tables, plan, series
+from fluvial.serving.query.reader import read, read_latest
+from fluvial.serving.query.tables import SHARDS, all_series
 from fluvial.settings import CassandraSettings, KafkaSettings, Settings
 from fluvial.sinks.series_catalogue import open_catalogue, rebuild_series
 from fluvial.sinks.tables import result_target
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.shipped import SENSOR_MINUTE
 from support.commands import Commands, environment
 from support.running_sink import encoded, minute_columns, publish, running_sink, shipped_tables

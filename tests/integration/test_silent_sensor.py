@@ -6,13 +6,13 @@ import time
 import pytest
 
 from fluvial import AlertRule, Declaration, Max, Pipeline, Session, Threshold, Tumbling
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.provision.deployment import provision
 from fluvial.plan.graph import Catalog
-from fluvial.provision.deployment import provision
 from fluvial.run.together import run_together
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.deployment import READING, configured, reading, separate_deployment
 from support.transport import eventually

@@ -11,15 +11,15 @@ import numpy as np
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.cassandra import close, connect, connected
-from fluvial.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.declare.tables import Table
 from fluvial.errors import DeadLetterLimitError, SinkError
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.run.sink import DeadLetterWriter
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import prepare_insert, readings_target, result_target
+from fluvial.storage.cassandra import close, connect, connected
 from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.stream_apps.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.transport.connection import librdkafka_config

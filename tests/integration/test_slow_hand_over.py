@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.avro.registry import Registry
+from fluvial.formats.avro.registry import Registry
 from fluvial.run.worker import build_worker
 from fluvial.stream_apps.views.operator import ViewOperator
 from fluvial.transport.connection import librdkafka_config

@@ -7,11 +7,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fluvial.cassandra import connected
-from fluvial.query import QueryError
-from fluvial.query.tables import SHARDS
+from fluvial.serving.query import QueryError
+from fluvial.serving.query.tables import SHARDS
+from fluvial.serving.sql import Database, TooMuchToReadError
 from fluvial.settings import Settings
-from fluvial.sql import Database, TooMuchToReadError
+from fluvial.storage.cassandra import connected
 from support.servers import unique_keyspace
 from support.sql_tables import (
     TABLES,
@@ -97,9 +97,9 @@ def assert_same(database, complete, statement, zone="UTC"):
 
 @pytest.mark.parametrize("table", TABLES)
 def test_whole_tables_in_small_pages_and_combined_requests(database, complete, monkeypatch, table):
-    monkeypatch.setattr("fluvial.sql.store.PAGE_ROWS", 7)
-    monkeypatch.setattr("fluvial.sql.store.BATCH_ROWS", 20)
-    monkeypatch.setattr("fluvial.sql.store.AHEAD", 2)
+    monkeypatch.setattr("fluvial.serving.sql.store.PAGE_ROWS", 7)
+    monkeypatch.setattr("fluvial.serving.sql.store.BATCH_ROWS", 20)
+    monkeypatch.setattr("fluvial.serving.sql.store.AHEAD", 2)
     assert_same(database, complete, f"FROM {table}")
     assert_same(database, complete, f"SELECT count(*) FROM {table}")
 
@@ -138,6 +138,6 @@ def test_the_estimate_counts_a_sample(database):
 
 
 def test_a_large_table_without_a_catalogue_is_an_error(database, monkeypatch):
-    monkeypatch.setattr("fluvial.sql.store.MAX_UNLISTED_PARTITIONS", 3)
+    monkeypatch.setattr("fluvial.serving.sql.store.MAX_UNLISTED_PARTITIONS", 3)
     with pytest.raises(QueryError, match=f"fluvial series {UNLISTED} --rebuild"):
         database.query(f"FROM {UNLISTED}")

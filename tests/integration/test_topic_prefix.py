@@ -5,9 +5,9 @@ import uuid
 import pytest
 from confluent_kafka.admin import NewTopic
 
-from fluvial.avro.registry import Registry
-from fluvial.dead_letters.letters import DeadLetterLog
-from fluvial.monitoring.servers import read_status
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.dead_letters.letters import DeadLetterLog
+from fluvial.operations.monitoring.servers import read_status
 from fluvial.settings import Settings
 from fluvial.transport.admin import admin_client
 from support.deployment import READING, configured

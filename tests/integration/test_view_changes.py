@@ -12,9 +12,9 @@ import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import NewPartitions
 
-from fluvial.correct.rebuild.deployed import delete_checkpoints, read_deployed
 from fluvial.diagnostics import failpoints
-from fluvial.log.bounds import read_logs
+from fluvial.operations.rebuild.deployed import delete_checkpoints, read_deployed
+from fluvial.storage.log.bounds import read_logs
 from fluvial.transport.admin import admin_client
 from support.commands import Commands, environment
 from support.view_deployments import ViewDeployment, deployed_views

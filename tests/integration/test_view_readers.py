@@ -10,15 +10,15 @@ import pyarrow as pa
 import pytest
 from cassandra.metadata import protect_name
 
-from fluvial.api import formats
-from fluvial.cassandra import connected
-from fluvial.output.tabular import write
 from fluvial.plan.graph import Catalog
-from fluvial.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
+from fluvial.serving.api import formats
+from fluvial.serving.output.tabular import write
+from fluvial.serving.query import QueryError, TimeRange, describe_table, plan, read, read_latest, read_pages, series
+from fluvial.serving.sql import Database, Options, Permissions, StatementError, TooMuchToReadError
+from fluvial.serving.sql.store import CassandraStore
 from fluvial.settings import Settings
 from fluvial.sinks.series_catalogue import rebuild_series
-from fluvial.sql import Database, Options, Permissions, StatementError, TooMuchToReadError
-from fluvial.sql.store import CassandraStore
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.views.plan.database import open_database, quote_name, quote_text
 from fluvial.stream_apps.views.results.layout import ROW, ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import store_rows

@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka import OFFSET_END, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from fluvial.provision.topics import delete_topics
+from fluvial.operations.provision.topics import delete_topics
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
 from fluvial.transport.connection import librdkafka_config

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 from cassandra import ReadFailure, WriteTimeout
 
-from fluvial.api.reader import SelectSession
-from fluvial.query import describe_table, known_keys, plan, read, read_latest, read_pages, series
+from fluvial.serving.api.reader import SelectSession
+from fluvial.serving.query import describe_table, known_keys, plan, read, read_latest, read_pages, series
 from fluvial.sinks.tables import prepare_insert, view_target
 from support.bulk_loads import stream_row_deletions
 from support.view_deployments import deployed_views

@@ -15,7 +15,7 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Fluvial
-from fluvial.monitoring.pipeline import PipelineObserver
+from fluvial.operations.monitoring.pipeline import PipelineObserver
 from fluvial.stream_apps.views.plan.database import open_database
 from support.change_data import SOURCE, change_event
 from support.deployment import configured

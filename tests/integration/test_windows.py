@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
-from fluvial.api.reader import CassandraReader
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.cassandra import connected
 from fluvial.declare.durations import DAY_MS, HOUR_MS
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.serving.api.reader import CassandraReader
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client

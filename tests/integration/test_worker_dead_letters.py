@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from fluvial.avro.schema import load_schema, read_datum
+from fluvial.formats.avro.schema import load_schema, read_datum
 from fluvial.settings import KafkaSettings
 from fluvial.transport.erased import store_erased
 from fluvial.transport.publisher import ProducerRecord

@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from fluvial.avro.registry import Registry
 from fluvial.declare.durations import MINUTE_MS
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.audit.ledger import read_ledger
 from fluvial.run.worker import build_worker
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
@@ -17,7 +18,6 @@ from fluvial.stream_apps.worker import Worker
 from fluvial.transport.app import FetchOptions
 from fluvial.transport.fetch import FetchedBatch
 from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.verify.audit.ledger import read_ledger
 from support.deployment import Deployment, isolated_pipeline, reading
 from support.transport import change_topic_setting, committed, eventually, running
 

@@ -9,8 +9,8 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.output.tabular import escape_formulas
-from fluvial.page import CONTENT_SECURITY_POLICY, INDEX, STATIC
+from fluvial.serving.output.tabular import escape_formulas
+from fluvial.serving.page import CONTENT_SECURITY_POLICY, INDEX, STATIC
 from support.chromium import OpenedPage
 
 OWN = [p for p in STATIC.rglob("*") if p.suffix in (".js", ".css", ".html") and "vendor" not in p.parts]

@@ -7,8 +7,8 @@ from typing import Any
 
 import httpx
 
-from fluvial.api.app import api_app
-from fluvial.api.parameters import Limits
+from fluvial.serving.api.app import api_app
+from fluvial.serving.api.parameters import Limits
 from support.api import FakeReader, api_client, create_api, minute
 from support.chromium import OpenedPage
 from support.fake_api import FakeApi

@@ -11,17 +11,17 @@ import httpx
 import pyarrow as pa
 from starlette.types import ASGIApp
 
-from fluvial.api.access import NOTHING_BY_ID, AccessControl, SeriesById
-from fluvial.api.app import api_app
-from fluvial.api.context import Api, ApiMetrics
-from fluvial.api.live import LiveHub
-from fluvial.api.parameters import CursorSigner, Limits
-from fluvial.columnar.arrow import UTC_MS
 from fluvial.diagnostics.metrics import new_registry
-from fluvial.query import Page, Position, Query, QueryTable, TimeRange, key_text, resolve
-from fluvial.query.plan import NoAnswerError
-from fluvial.query.reader import schema_of
-from fluvial.web.keys import ANONYMOUS_READER, Grant
+from fluvial.formats.columnar.arrow import UTC_MS
+from fluvial.serving.api.access import NOTHING_BY_ID, AccessControl, SeriesById
+from fluvial.serving.api.app import api_app
+from fluvial.serving.api.context import Api, ApiMetrics
+from fluvial.serving.api.live import LiveHub
+from fluvial.serving.api.parameters import CursorSigner, Limits
+from fluvial.serving.query import Page, Position, Query, QueryTable, TimeRange, key_text, resolve
+from fluvial.serving.query.plan import NoAnswerError
+from fluvial.serving.query.reader import schema_of
+from fluvial.serving.web.keys import ANONYMOUS_READER, Grant
 
 BEGIN = datetime(2026, 3, 1, 12, tzinfo=UTC)
 MINUTE = timedelta(minutes=1)

@@ -9,8 +9,8 @@ import numpy as np
 import pyarrow as pa
 from cassandra.metadata import Murmur3Token
 
-from fluvial.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.declare.tables import Table
+from fluvial.formats.columnar.columns import double_lists, doubles, longs, spans_from_strings, string_lists
 from fluvial.sinks.bulk import sstable
 from fluvial.sinks.bulk.loader import BulkLoader
 from fluvial.sinks.bulk.ring import read_ring

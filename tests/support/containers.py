@@ -9,10 +9,10 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from fluvial.cluster.servers.base import NotReadyError, require_listening
-from fluvial.cluster.servers.cassandra import ask_cassandra
-from fluvial.cluster.servers.kafka import ask_kafka
-from fluvial.cluster.servers.registry import API_PATH, ask_registry
+from fluvial.operations.cluster.servers.base import NotReadyError, require_listening
+from fluvial.operations.cluster.servers.cassandra import ask_cassandra
+from fluvial.operations.cluster.servers.kafka import ask_kafka
+from fluvial.operations.cluster.servers.registry import API_PATH, ask_registry
 from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings
 from support import stand_ins
 from support.ports import PORTS

@@ -11,21 +11,22 @@ from typing import Any
 
 from confluent_kafka.admin import AdminClient
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
-from fluvial.cassandra import connected
-from fluvial.columnar.records import RowError
-from fluvial.dead_letters.inspection import records_of
-from fluvial.dead_letters.letters import RecordId, StoredDeadLetter
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.tables import Table
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import SCHEMA_DIR, DatumWriter, load_schema
+from fluvial.formats.columnar.records import RowError
+from fluvial.operations.audit.ledger import LedgerLine, read_ledger
+from fluvial.operations.dead_letters.inspection import records_of
+from fluvial.operations.dead_letters.letters import RecordId, StoredDeadLetter
+from fluvial.operations.provision.tables import ensure_keyspace, ensure_table, migrations_in, statements, table_spec
+from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
 from fluvial.plan.graph import DEAD_LETTER, Catalog
-from fluvial.provision.tables import ensure_keyspace, ensure_table, migrations_in, statements, table_spec
-from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.together import run_until_caught_up
 from fluvial.run.worker import build_worker
 from fluvial.settings import KafkaSettings, Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Session
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
@@ -36,7 +37,6 @@ from fluvial.transport.dead_letters import dead_letters
 from fluvial.transport.erased import ERASED_TOPIC
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.publisher import ProducerRecord, Publisher
-from fluvial.verify.audit.ledger import LedgerLine, read_ledger
 from support.commands import variables
 from support.fake_registry import FakeRegistry, fake_registry
 from support.messages import read_to_end

@@ -5,7 +5,7 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
+from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.engine import layout as k

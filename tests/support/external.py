@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from typing import Any
 
 from fluvial import External, Topic
-from fluvial.avro.schema import DatumReader
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.avro.schema import DatumReader
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.external.cells import RecordFormat
 from fluvial.producers.external.conversion import Conversion, Converter

@@ -14,9 +14,9 @@ from fluvial.producers.gateway.grpc_service import grpc_server, set_serving
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.run.gateway import _bind
+from fluvial.serving.web.http_server import HttpServer
+from fluvial.serving.web.keys import Grant
 from fluvial.settings import GatewaySettings
-from fluvial.web.http_server import HttpServer
-from fluvial.web.keys import Grant
 from support.gateway_ingest import HeldPublisher, ingest_service
 
 GRANTS = {"Bearer all": Grant("all"), "Bearer readings": Grant("readings", ("iot.readings",))}

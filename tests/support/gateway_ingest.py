@@ -9,16 +9,16 @@ from typing import Any
 import fastavro
 import httpx
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import SchemaSource, StaticSchemas, load_schema
-from fluvial.columnar.records import Spans
 from fluvial.errors import PublishError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import SchemaSource, StaticSchemas, load_schema
+from fluvial.formats.columnar.records import Spans
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 
 NOW_MS = 1_800_000_000_000
 READINGS, POSTS = "iot.readings", "social.posts"

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import httpx
 
+from fluvial.serving.web.keys import KeyFile
 from fluvial.settings import Settings
-from fluvial.web.keys import KeyFile
 from support.commands import environment
 from support.ports import PORTS
 from support.programs import FLUVIAL

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from fluvial.cluster.artifacts import read_lock, resolve
-from fluvial.cluster.java import find_java
+from fluvial.operations.cluster.artifacts import read_lock, resolve
+from fluvial.operations.cluster.java import find_java
 from support.object_store import ObjectServer
 
 LOCK = Path(__file__).with_name("hadoop.lock")

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from fluvial.cluster.artifacts import read_lock
+from fluvial.operations.cluster.artifacts import read_lock
 from support import hdfs
 from support.java_programs import run_java
 

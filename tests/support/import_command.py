@@ -13,8 +13,8 @@ import pytest
 import typer
 
 from fluvial.cli.import_ import register
-from fluvial.columnar.records import Column
 from fluvial.errors import FluvialError
+from fluvial.formats.columnar.records import Column
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.files.importing import SeriesCounter
 from fluvial.run import importing

@@ -4,8 +4,8 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from fluvial.cluster.artifacts import Artifact, read_lock, resolve
-from fluvial.cluster.java import find_java
+from fluvial.operations.cluster.artifacts import Artifact, read_lock, resolve
+from fluvial.operations.cluster.java import find_java
 
 
 def run_java(source: Path, artifacts: Sequence[Artifact], build: Path, *arguments: str) -> str:

@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import numpy as np
 
-from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.columnar.records import EventColumns
+from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import EventColumns
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import aggregations_of

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from fluvial.avro.schema import SCHEMA_DIR
+from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from support.transport import ends

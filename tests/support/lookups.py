@@ -9,9 +9,9 @@ from typing import Any
 import pyarrow as pa
 
 from fluvial import Declaration, Lookup, Topic
-from fluvial.cassandra import connected
 from fluvial.declare.durations import MINUTE_MS
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import mark_record

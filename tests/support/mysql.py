@@ -11,9 +11,9 @@ from contextlib import AsyncExitStack, contextmanager
 import pymysql
 import pytest
 
-from fluvial.api.mysql.server import mysql_server
+from fluvial.serving.api.mysql.server import mysql_server
+from fluvial.serving.web.keys import Grant
 from fluvial.settings import ApiSettings
-from fluvial.web.keys import Grant
 from support.ports import PORTS
 from support.sql_tables import sql_api
 from support.waiting import until

@@ -10,7 +10,7 @@ from typing import Any
 from confluent_kafka import Producer, TopicPartition
 from confluent_kafka.admin import NewPartitions, NewTopic, OffsetSpec
 
-from fluvial.avro.schema import DatumReader
+from fluvial.formats.avro.schema import DatumReader
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.loading import load_catalog

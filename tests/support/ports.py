@@ -3,7 +3,7 @@
 import atexit
 from contextlib import ExitStack
 
-from fluvial.cluster.state import PortPicker
+from fluvial.operations.cluster.state import PortPicker
 
 # Ports stay reserved until the tests end, because a server may start to listen long after its port was selected.
 _RESERVATIONS = ExitStack()

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from fluvial import Declaration, testing
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.encoding import encode_output

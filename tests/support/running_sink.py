@@ -6,17 +6,17 @@ from typing import Any
 
 from confluent_kafka import Producer
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas
-from fluvial.cassandra import connect, connected
-from fluvial.columnar.columns import doubles, longs, repeat_text, spans_from_strings
-from fluvial.columnar.records import Column, RecordColumns, RowError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.columnar.columns import doubles, longs, repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import Column, RecordColumns, RowError
+from fluvial.operations.provision.tables import migrations_in, statements
 from fluvial.plan.graph import Catalog
-from fluvial.provision.tables import migrations_in, statements
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import TableTarget
+from fluvial.storage.cassandra import connect, connected
 from fluvial.stream_apps.encoding import encode_deletions
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.shipped import DECLARATION, SENSOR_MINUTE

@@ -19,10 +19,10 @@ from typing import TYPE_CHECKING, Protocol
 import psutil
 import pytest
 
-from fluvial.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
+from fluvial.operations.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
 
 if TYPE_CHECKING:
-    from fluvial.cluster import ClusterSpec, LocalCluster
+    from fluvial.operations.cluster import ClusterSpec, LocalCluster
     from fluvial.settings import CassandraSettings, KafkaSettings, RegistrySettings, Settings
 
 LOCAL, CONTAINERS = "local", "containers"
@@ -45,7 +45,7 @@ class LocalServers:
     """A local cluster for this session. If it is ``shared`` with other processes, `close` does not stop it."""
 
     def __init__(self, directory: Path, *, shared: bool) -> None:
-        from fluvial.cluster import ClusterSpec, LocalCluster
+        from fluvial.operations.cluster import ClusterSpec, LocalCluster
 
         self._cluster = LocalCluster(directory, ClusterSpec(ports="any"))
         self._shared = shared
@@ -74,7 +74,7 @@ class LocalServers:
             self._cluster.start_server(name)
             return self._cluster.settings
         if self._settings is None:
-            from fluvial.cluster.artifacts import locked
+            from fluvial.operations.cluster.artifacts import locked
 
             with locked(self._cluster.directory / "starting"):
                 if not any(s.running for s in self._cluster.status()):
@@ -86,8 +86,8 @@ class LocalServers:
 
 def _provision(settings: "Settings") -> None:
     """Create the shipped topics and tables once, because `fluvial init` must not run in several processes at the same time."""
+    from fluvial.operations.provision.deployment import provision
     from fluvial.plan.graph import Catalog
-    from fluvial.provision.deployment import provision
     from fluvial.stream_apps.shipped import DECLARATION
 
     provision(settings.kafka, settings.registry, settings.cassandra, settings.worker.group, Catalog([DECLARATION]))
@@ -97,7 +97,7 @@ class RunningServers:
     """An existing cluster, which is never stopped."""
 
     def __init__(self, directory: Path) -> None:
-        from fluvial.cluster import LocalCluster
+        from fluvial.operations.cluster import LocalCluster
 
         self._settings = LocalCluster(directory).settings
 
@@ -137,7 +137,7 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     """Stop the shared cluster and those that interrupted processes left running, since these skip fixture teardown."""
     if not _is_xdist_controller(config):
         return
-    from fluvial.cluster import LocalCluster
+    from fluvial.operations.cluster import LocalCluster
     from fluvial.settings import CLUSTER_FILE
 
     LocalCluster(Path(os.environ[SHARED])).wipe()
@@ -150,7 +150,7 @@ def pytest_unconfigure(config: pytest.Config) -> None:
 
 def measure_shared_servers() -> dict[str, float]:
     """Return the CPU seconds of each running server that parallel processes share."""
-    from fluvial.cluster import LocalCluster
+    from fluvial.operations.cluster import LocalCluster
 
     if SHARED not in os.environ:
         return {}
@@ -218,7 +218,7 @@ def absent_cassandra() -> Iterator["CassandraSettings"]:
 @contextmanager
 def own_cluster(directory: Path, spec: "ClusterSpec") -> Iterator["LocalCluster"]:
     """Start a cluster that tests may stop, pause and kill, and delete it afterwards."""
-    from fluvial.cluster import LocalCluster
+    from fluvial.operations.cluster import LocalCluster
 
     cluster = LocalCluster(directory, spec)
     try:
@@ -231,7 +231,7 @@ def own_cluster(directory: Path, spec: "ClusterSpec") -> Iterator["LocalCluster"
 @pytest.fixture(scope="session")
 def own_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
     """Start a broker for this process only."""
-    from fluvial.cluster import ClusterSpec
+    from fluvial.operations.cluster import ClusterSpec
 
     with own_cluster(tmp_path_factory.mktemp("broker"), ClusterSpec(nodes=0, registry=False, ports="any")) as cluster:
         yield cluster
@@ -240,7 +240,7 @@ def own_broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalClust
 @pytest.fixture(scope="module")
 def three_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
     """Start three brokers for the tests of one module."""
-    from fluvial.cluster import ClusterSpec
+    from fluvial.operations.cluster import ClusterSpec
 
     spec = ClusterSpec(brokers=3, nodes=0, registry=False, broker_heap_mb=384, ports="any")
     with own_cluster(tmp_path_factory.mktemp("brokers"), spec) as cluster:
@@ -250,7 +250,7 @@ def three_brokers(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCl
 @pytest.fixture(scope="module")
 def three_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator["LocalCluster"]:
     """Start three Cassandra nodes for the tests of one module."""
-    from fluvial.cluster import ClusterSpec
+    from fluvial.operations.cluster import ClusterSpec
 
     spec = ClusterSpec(brokers=0, nodes=3, registry=False, node_heap_mb=512, ports="any")
     with own_cluster(tmp_path_factory.mktemp("nodes"), spec) as cluster:
@@ -275,7 +275,7 @@ def unique_keyspace(prefix: str = "test") -> str:
 
 def drop_keyspace(cassandra: "CassandraSettings", name: str) -> None:
     """Drop a test's keyspace. Every remaining table slows down the connections and schema changes of later tests."""
-    from fluvial.cassandra import connected
+    from fluvial.storage.cassandra import connected
 
     with connected(cassandra, "write") as session:
         session.execute(f"DROP KEYSPACE IF EXISTS {name}", timeout=60)

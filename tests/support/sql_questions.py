@@ -8,9 +8,9 @@ import duckdb
 import pyarrow as pa
 import pytest
 
-from fluvial.output.tabular import align_columns
+from fluvial.serving.output.tabular import align_columns
+from fluvial.serving.sql import Options, connect
 from fluvial.settings import load_settings
-from fluvial.sql import Options, connect
 from support.commands import Commands
 from support.markdown import steps
 

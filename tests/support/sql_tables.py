@@ -14,19 +14,19 @@ import duckdb
 import pyarrow as pa
 from hypothesis import strategies as st
 
-from fluvial.api.access import series_by_id
-from fluvial.api.context import Api
-from fluvial.api.statements import StatementRunner
-from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.plan.graph import Catalog
-from fluvial.query import Page, Query, QueryTable, key_text, parse_key
-from fluvial.query.tables import SCHEMA, SHARDS
+from fluvial.serving.api.access import series_by_id
+from fluvial.serving.api.context import Api
+from fluvial.serving.api.statements import StatementRunner
+from fluvial.serving.query import Page, Query, QueryTable, key_text, parse_key
+from fluvial.serving.query.tables import SCHEMA, SHARDS
+from fluvial.serving.sql import Database
+from fluvial.serving.sql.results import table_schema
+from fluvial.serving.sql.store import SERIES_SCHEMA, Partitions, Reading, SeriesFilter
+from fluvial.serving.web.keys import Grant
 from fluvial.settings import Settings, SqlSettings, WorkerSettings
-from fluvial.sql import Database
-from fluvial.sql.results import table_schema
-from fluvial.sql.store import SERIES_SCHEMA, Partitions, Reading, SeriesFilter
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.web.keys import Grant
 from support.api import FakeReader, create_api
 
 Row = dict[str, Any]
@@ -124,7 +124,7 @@ def catalogue_of(table: QueryTable, rows: Iterable[Row]) -> list[Row]:
 
 @dataclass
 class MemoryStore:
-    """Implements `fluvial.sql.store.Store`. It returns nothing that was not requested, and records the requests."""
+    """Implements `fluvial.serving.sql.store.Store`. It returns nothing that was not requested, and records the requests."""
 
     rows: Mapping[str, Sequence[Row]]
     definitions: Mapping[str, QueryTable] = field(default_factory=lambda: TABLES)

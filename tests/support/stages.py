@@ -10,8 +10,8 @@ This processes three events, and the others after a restart from the checkpoint:
     output = stage.process(fetch(stage, log, first=3))
 """
 
-from fluvial.columnar.records import RecordColumns
 from fluvial.declare.declaration import Declaration
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.encoding import EncodedColumns, encode_output

@@ -11,9 +11,9 @@ import tempfile
 from functools import cache
 from pathlib import Path
 
-from fluvial.cluster.artifacts import read_lock, resolve, unpack
-from fluvial.cluster.java import find_java
-from fluvial.cluster.servers.cassandra import CassandraNode
+from fluvial.operations.cluster.artifacts import read_lock, resolve, unpack
+from fluvial.operations.cluster.java import find_java
+from fluvial.operations.cluster.servers.cassandra import CassandraNode
 from support.container_engine import Engine
 
 SERVERS = ("kafka", "registry", "cassandra")
@@ -85,7 +85,10 @@ def _write_context(context: Path) -> None:
     *options, main_class = node.launch().argv
     (servers / "cassandra.yaml").write_text(node.configuration().replace(":7000", ""))
     for server in jars:
-        shutil.copy(Path(__file__).parents[2] / f"src/fluvial/cluster/{server}-logback.xml", servers / f"{server}.xml")
+        shutil.copy(
+            Path(__file__).parents[2] / f"src/fluvial/operations/cluster/{server}-logback.xml",
+            servers / f"{server}.xml",
+        )
 
     scripts = {
         "usr/local/bin/start-kafka": START_KAFKA,

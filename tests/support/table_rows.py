@@ -5,11 +5,11 @@ from decimal import Decimal
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import DatumWriter, StaticSchemas
-from fluvial.avro.sql_types import TIMESTAMPTZ
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
+from fluvial.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import table_schema
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.settings import KafkaSettings
 from fluvial.transport.app import BatchApp, BatchTopic, batch_app
 from fluvial.transport.connection import librdkafka_config

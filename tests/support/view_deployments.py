@@ -16,10 +16,10 @@ import pyarrow as pa
 from cassandra.metadata import protect_name
 
 from fluvial import Fluvial
-from fluvial.cassandra import connected
-from fluvial.provision.tables import stored_table
-from fluvial.query.cells import decoded, execute_raw
+from fluvial.operations.provision.tables import stored_table
+from fluvial.serving.query.cells import decoded, execute_raw
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.plan.database import open_database

@@ -11,8 +11,8 @@ from typing import NamedTuple
 import cbor2
 
 from fluvial import Declaration
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import StaticSchemas
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord

@@ -10,7 +10,7 @@ import structlog
 @pytest.fixture(autouse=True)
 def servers_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let commands begin although no server runs; tests replace what would use one. Redefine it to have the check."""
-    monkeypatch.setattr("fluvial.monitoring.servers.unreachable", lambda *_: [])
+    monkeypatch.setattr("fluvial.operations.monitoring.servers.unreachable", lambda *_: [])
 
 
 @pytest.fixture(autouse=True)

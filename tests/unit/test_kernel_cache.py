@@ -51,9 +51,9 @@ def test_digest_covers_kernels_in_the_package_and_in_its_linked_folders() -> Non
 
 
 def test_constant_from_another_module_is_noticed() -> None:
-    source = "from fluvial.columnar.records import A\nfrom fluvial.errors import B\n"
+    source = "from fluvial.formats.columnar.records import A\nfrom fluvial.errors import B\n"
     source += "C = A + 1\n@kernel\ndef f(x: B): return C"
-    assert modules_compiled_into(source) == {"fluvial.columnar.records"}
+    assert modules_compiled_into(source) == {"fluvial.formats.columnar.records"}
 
 
 def test_kernels_use_only_what_the_digest_covers() -> None:

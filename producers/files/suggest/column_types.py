@@ -7,7 +7,7 @@ from datetime import UTC
 
 import pyarrow as pa
 
-from fluvial.avro.sql_types import TIMESTAMPTZ, parse_sql_type
+from fluvial.formats.avro.sql_types import TIMESTAMPTZ, parse_sql_type
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import MIXED, is_list, is_measure, is_text, plain_number_texts

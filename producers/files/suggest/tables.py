@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC
 
-from fluvial.avro.sql_types import TIMESTAMPTZ
+from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.producers.convert.time_formats import AUTO, SPREADSHEET
 from fluvial.producers.convert.times import DATE_HINT, FORMAT_HINT, UNCLEAR_DATE, TimeRules
 from fluvial.producers.convert.values import DecimalSeparator

@@ -13,15 +13,22 @@ from types import ModuleType
 # The current name of each released module or package.
 CURRENT_MODULES = {
     "fluvial.aggregates": "fluvial.stream_apps.pipelines.aggregates",
+    "fluvial.api": "fluvial.serving.api",
+    "fluvial.archive": "fluvial.storage.archive",
+    "fluvial.avro": "fluvial.formats.avro",
+    "fluvial.cassandra": "fluvial.storage.cassandra",
     "fluvial.kernel_cache": "fluvial.compiling.kernel_cache",
     "fluvial.metrics": "fluvial.diagnostics.metrics",
     "fluvial.producers.privacy": "fluvial.producers.convert.privacy",
+    "fluvial.query": "fluvial.serving.query",
     "fluvial.schemas.alert_rules": "fluvial.stream_apps.pipelines.declare.alert_rules",
-    "fluvial.schemas.avro": "fluvial.avro.schema",
+    "fluvial.schemas.avro": "fluvial.formats.avro.schema",
     "fluvial.schemas.catalog": "fluvial.plan.graph",
     "fluvial.schemas.declarations": "fluvial._released.declarations",
     "fluvial.services": "fluvial.run",
     "fluvial.services.faust_app": "fluvial.run.worker",
+    "fluvial.sql": "fluvial.serving.sql",
+    "fluvial.web": "fluvial.serving.web",
 }
 
 

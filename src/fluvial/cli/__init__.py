@@ -24,7 +24,7 @@ from fluvial.diagnostics.logs import is_server_unavailable
 from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
-    from fluvial.monitoring.servers import Server
+    from fluvial.operations.monitoring.servers import Server
 
     Servers = tuple[Server, ...]
     Needs = Servers | Callable[[Mapping[str, Any]], Servers]
@@ -266,7 +266,7 @@ def _checked(callback: Callable[..., Any], needs: "Needs", name: str) -> Callabl
 
 def _check(servers: "Servers", name: str) -> None:
     from fluvial.cli.settings import query_settings, settings_for
-    from fluvial.monitoring.servers import UnreachableError, require
+    from fluvial.operations.monitoring.servers import UnreachableError, require
 
     settings = query_settings() if name == "query" else settings_for({})
     try:

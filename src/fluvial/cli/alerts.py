@@ -9,7 +9,7 @@ import typer
 
 from fluvial.cli.options import HttpPortOption
 from fluvial.cli.settings import settings_and_catalog, settings_for
-from fluvial.output.text_tables import aligned_lines
+from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -57,8 +57,8 @@ def list_(
     Example: fluvial alerts list --state firing --from -1d
     """
 
-    from fluvial.alerts.stored import read_alerts, rules_with_alerts, time_range
-    from fluvial.cassandra import connected
+    from fluvial.serving.alerts.stored import read_alerts, rules_with_alerts, time_range
+    from fluvial.storage.cassandra import connected
 
     settings, catalog = settings_and_catalog()
     declared = set(catalog.alert_sources)
@@ -67,7 +67,7 @@ def list_(
         wanted = rules or sorted(declared | set(rules_with_alerts(session, keyspace)))
         found = read_alerts(session, keyspace, wanted, time_range(since, until), key=key, state=state)
     if fmt == "json":
-        from fluvial.alerts.delivery import body_of
+        from fluvial.serving.alerts.delivery import body_of
 
         for row in found.to_pylist():
             sys.stdout.write(json.dumps(json.loads(body_of(row)), ensure_ascii=False) + "\n")
@@ -97,8 +97,8 @@ def check(
     """
     import asyncio
 
-    from fluvial.alerts.stored import time_range
-    from fluvial.cassandra import connected
+    from fluvial.serving.alerts.stored import time_range
+    from fluvial.storage.cassandra import connected
     from fluvial.stream_apps.pipelines.alerts.check import WrongAlert, check_alerts, request_corrections
 
     settings, catalog = settings_and_catalog()
@@ -147,8 +147,8 @@ def notify(
 
 
 def _show(found: "pa.Table", declared: set[str]) -> None:
-    from fluvial.output.tabular import printable
-    from fluvial.query import iso
+    from fluvial.serving.output.tabular import printable
+    from fluvial.serving.query import iso
 
     heads = ("raised", "state", "severity", "rule", "key", "measure", "value", "bound", "peak", "until")
     rows = [

@@ -14,13 +14,13 @@ from fluvial.cli.copy_audit_view import format_copies
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import FluvialError
-from fluvial.log.versions import generation_of, offset_of
-from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
+from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
+from fluvial.storage.log.versions import generation_of, offset_of
 
 if TYPE_CHECKING:
+    from fluvial.operations.audit.auditor import Audit, AuditedRows
+    from fluvial.operations.audit.ledger import LedgerLine
     from fluvial.stream_apps.pipelines.oracle.comparison import RowDifference
-    from fluvial.verify.audit.auditor import Audit, AuditedRows
-    from fluvial.verify.audit.ledger import LedgerLine
 
 WRONG, UNKNOWN = 1, 2
 SINK_SECONDS = 30.0
@@ -99,9 +99,9 @@ def audit(
 
     Example: fluvial audit sensor_minute --recompute --sample 100
     """
+    from fluvial.operations.audit.auditor import Auditor
+    from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.verify.audit.auditor import Auditor
-    from fluvial.verify.audit.options import RowAuditOptions, RowSelection, WindowStarts
 
     only = {"--sample": sample, "--from": start, "--to": end, "--consistency": consistency}
     given = [name for name, value in only.items() if value is not None] + ["--replicas"] * replicas
@@ -376,7 +376,7 @@ def ledger(
 
     Example: fluvial ledger --by-partition
     """
-    from fluvial.verify.audit.ledger import read_ledger
+    from fluvial.operations.audit.ledger import read_ledger
 
     settings, catalog = settings_and_catalog()
     lines = read_ledger(settings, catalog)
@@ -390,7 +390,7 @@ def ledger(
 
 
 def _table(lines: "list[LedgerLine]", by_partition: bool) -> None:
-    from fluvial.verify.audit.ledger import describe_joins
+    from fluvial.operations.audit.ledger import describe_joins
 
     rows: dict[tuple[str, str], list[int]] = {}
     wrong: set[tuple[str, str]] = set()

@@ -11,7 +11,7 @@ from fluvial.cli.options import TextOrJsonOption, YesOption, existing_archive, n
 from fluvial.cli.settings import settings_for
 
 if TYPE_CHECKING:
-    from fluvial.correct.rebuild.changes import ChangePlan, PlanOptions
+    from fluvial.operations.rebuild.changes import ChangePlan, PlanOptions
     from fluvial.plan.graph import Catalog
     from fluvial.run.applying import Applied
     from fluvial.settings import Settings
@@ -71,7 +71,7 @@ def plan(
     Example: fluvial plan --archive /srv/archive
     """
 
-    from fluvial.correct.rebuild.changes import PlanOptions
+    from fluvial.operations.rebuild.changes import PlanOptions
 
     _, _, changes = _plan(archive, PlanOptions(incomplete, names(rebuild), drop_removed, keep_copies=keep_copies))
     if output == "json":
@@ -116,8 +116,8 @@ def apply(
     Example: fluvial apply
     Example: fluvial apply --rebuild sensor_hour --archive /srv/archive
     """
-    from fluvial.correct.rebuild import UnfinishedError
-    from fluvial.correct.rebuild.changes import PlanOptions
+    from fluvial.operations.rebuild import UnfinishedError
+    from fluvial.operations.rebuild.changes import PlanOptions
     from fluvial.run.applying import Application
 
     options = PlanOptions(incomplete, names(rebuild), drop_removed, waits=wait, keep_copies=keep_copies)
@@ -144,7 +144,7 @@ def apply(
 
 
 def _plan(archive: str | None, options: "PlanOptions") -> "tuple[Settings, Catalog, ChangePlan]":
-    from fluvial.correct.rebuild.plan import plan_changes
+    from fluvial.operations.rebuild.plan import plan_changes
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.transport.admin import KafkaAdmin
 

@@ -13,8 +13,8 @@ from fluvial.cli.settings import settings_for
 from fluvial.errors import ClusterError, SettingsError
 
 if TYPE_CHECKING:
-    from fluvial.cluster import LocalCluster
-    from fluvial.monitoring.doctor import Advice
+    from fluvial.operations.cluster import LocalCluster
+    from fluvial.operations.monitoring.doctor import Advice
 
 COLOURS = {"ok": "green", "note": "blue", "warning": "yellow", "error": "red"}
 
@@ -64,7 +64,7 @@ def up(
     Example: fluvial up --brokers 3 --nodes 3
     """
 
-    from fluvial.cluster import ClusterSpec, LocalCluster
+    from fluvial.operations.cluster import ClusterSpec, LocalCluster
     from fluvial.settings import cluster_dir
 
     declarations = ""
@@ -105,7 +105,7 @@ def down(
 
     Example: fluvial down
     """
-    from fluvial.cluster import LocalCluster
+    from fluvial.operations.cluster import LocalCluster
     from fluvial.settings import cluster_dir
 
     cluster = LocalCluster(cluster_dir())
@@ -129,8 +129,8 @@ def status(
     Example: fluvial status
     """
     from fluvial.cli.status_view import read_incomplete_views, repairs_of, status_as_json, status_as_text
-    from fluvial.cluster import LocalCluster
-    from fluvial.monitoring.servers import read_status
+    from fluvial.operations.cluster import LocalCluster
+    from fluvial.operations.monitoring.servers import read_status
     from fluvial.settings import cluster_dir
 
     if watch:
@@ -149,7 +149,7 @@ def status(
 
 def _watch(interval: float, output: str) -> None:
     from fluvial.cli.status_view import watch
-    from fluvial.monitoring.pipeline import PipelineObserver
+    from fluvial.operations.monitoring.pipeline import PipelineObserver
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog
 
@@ -204,7 +204,7 @@ def doctor(
 
     Example: fluvial doctor
     """
-    from fluvial.monitoring.doctor import Advice, examine
+    from fluvial.operations.monitoring.doctor import Advice, examine
     from fluvial.settings import cluster_dir
 
     try:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import typer
 
-from fluvial.output.text_tables import aligned_lines
+from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
     from fluvial.diagnostics.progress import ProgressStep, ReportProgress

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from fluvial.cli.console import columns
 
 if TYPE_CHECKING:
-    from fluvial.verify.audit.copies import AuditedCopy
+    from fluvial.operations.audit.copies import AuditedCopy
 
 _TITLES = ("EQUAL", "DIFFERENT", "MISSING", "REPEATED", "DEAD-LETTERED", "NOT COMPARED", "WAITING")
 _PROBLEMS = {

@@ -9,22 +9,22 @@ import typer
 from fluvial.cli.console import columns
 from fluvial.cli.options import YesOption
 from fluvial.cli.settings import settings_for
-from fluvial.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime, parse_time
+from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
-    from fluvial.avro.registry import Registry
-    from fluvial.dead_letters.external import ExternalLetters
-    from fluvial.dead_letters.inspection import DeadLetterCheck, DeadLetterDetails
-    from fluvial.dead_letters.letters import (
+    from fluvial.formats.avro.registry import Registry
+    from fluvial.operations.dead_letters.external import ExternalLetters
+    from fluvial.operations.dead_letters.inspection import DeadLetterCheck, DeadLetterDetails
+    from fluvial.operations.dead_letters.letters import (
         DeadLetterFilter,
         DeadLetterGroup,
         DeadLetterLog,
         DeadLetterSummary,
         StoredDeadLetter,
     )
-    from fluvial.dead_letters.redrive import RedriveOutcome
+    from fluvial.operations.dead_letters.redrive import RedriveOutcome
     from fluvial.settings import Settings
 
 Topics = Annotated[
@@ -91,8 +91,8 @@ def list_(
 
     Example: fluvial dead-letters list iot.readings --stage decode --from -1d
     """
-    from fluvial.dead_letters.letters import DeadLetterSummary
-    from fluvial.dead_letters.redrive import summarize
+    from fluvial.operations.dead_letters.letters import DeadLetterSummary
+    from fluvial.operations.dead_letters.redrive import summarize
 
     _, registry, log = _open_log()
     with registry:
@@ -120,8 +120,8 @@ def show(
 
     Example: fluvial dead-letters show iot.readings 1:7268
     """
-    from fluvial.dead_letters.inspection import dead_letter_details as find
-    from fluvial.dead_letters.letters import parse_at
+    from fluvial.operations.dead_letters.inspection import dead_letter_details as find
+    from fluvial.operations.dead_letters.letters import parse_at
 
     where = parse_at(place)
     settings, registry, log = _open_log()
@@ -161,7 +161,7 @@ def redrive(
 
     Example: fluvial dead-letters redrive iot.readings --error UnknownSchema --dry-run
     """
-    from fluvial.dead_letters.redrive import (
+    from fluvial.operations.dead_letters.redrive import (
         BATCH,
         OPEN,
         DeadLetterHandler,
@@ -226,8 +226,8 @@ def discard(
 
     Example: fluvial dead-letters discard iot.readings --error AheadOfTime --reason "clock of site 7"
     """
-    from fluvial.dead_letters.letters import in_batches
-    from fluvial.dead_letters.redrive import BATCH, OPEN, DeadLetterHandler, pending
+    from fluvial.operations.dead_letters.letters import in_batches
+    from fluvial.operations.dead_letters.redrive import BATCH, OPEN, DeadLetterHandler, pending
 
     settings, registry, log = _open_log()
     with registry:
@@ -254,8 +254,8 @@ def discard(
 
 
 def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":
-    from fluvial.avro.registry import Registry
-    from fluvial.dead_letters.letters import DeadLetterLog
+    from fluvial.formats.avro.registry import Registry
+    from fluvial.operations.dead_letters.letters import DeadLetterLog
 
     settings = settings_for({})
     registry = Registry(settings.registry)
@@ -263,7 +263,7 @@ def _open_log() -> "tuple[Settings, Registry, DeadLetterLog]":
 
 
 def _check(settings: "Settings", registry: "Registry") -> "DeadLetterCheck":
-    from fluvial.dead_letters.inspection import DeadLetterCheck
+    from fluvial.operations.dead_letters.inspection import DeadLetterCheck
     from fluvial.stream_apps.loading import load_catalog
 
     return DeadLetterCheck(settings, load_catalog(settings), registry)
@@ -271,8 +271,8 @@ def _check(settings: "Settings", registry: "Registry") -> "DeadLetterCheck":
 
 def _external(settings: "Settings", registry: "Registry", topics: "Iterable[str]") -> "ExternalLetters | None":
     """Return what converts the letters of external topics, if there are any. `--unchecked` needs no declarations otherwise."""
-    from fluvial.dead_letters.external import ExternalLetters
     from fluvial.declare.topics import SOURCE_SUFFIX
+    from fluvial.operations.dead_letters.external import ExternalLetters
     from fluvial.stream_apps.loading import load_catalog
 
     has_sources = any(topic.endswith(SOURCE_SUFFIX) for topic in topics)
@@ -293,7 +293,7 @@ def _filter(
     partitions: list[int] | None,
     at: list[str] | None,
 ) -> "DeadLetterFilter":
-    from fluvial.dead_letters.letters import DeadLetterError, DeadLetterFilter, parse_at
+    from fluvial.operations.dead_letters.letters import DeadLetterError, DeadLetterFilter, parse_at
 
     now = datetime.now(UTC)
     if at and len(topics or []) != 1:
@@ -314,7 +314,7 @@ def _filter(
 
 def _require_filter(wanted: "DeadLetterFilter", topics: list[str] | None, everything: bool) -> "DeadLetterFilter":
     """Return the filter; selecting everything requires ``--all``."""
-    from fluvial.dead_letters.letters import DeadLetterError
+    from fluvial.operations.dead_letters.letters import DeadLetterError
 
     filtered = bool(topics) or not wanted.everything
     if not filtered and not everything:

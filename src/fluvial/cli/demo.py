@@ -43,7 +43,7 @@ def demo(
 
     Example: fluvial demo --keep
     """
-    from fluvial.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
+    from fluvial.operations.cluster.java import DISPOSABLE_DATA, JAVA_OPTIONS, QUICK_START
 
     _replace_settings()
     os.environ.setdefault(JAVA_OPTIONS, QUICK_START if keep else DISPOSABLE_DATA)
@@ -91,7 +91,7 @@ def _replace_settings() -> None:
 
 
 def _publish_events(readings: int) -> None:
-    from fluvial.cluster.artifacts import wikipedia_edits
+    from fluvial.operations.cluster.artifacts import wikipedia_edits
 
     with progress() as report:
         edits = wikipedia_edits(DATA, report)

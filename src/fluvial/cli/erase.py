@@ -38,7 +38,7 @@ def erase(
     Example: fluvial erase --author ada --archive /srv/archive --dry-run
     Example: fluvial erase --sensor plant-7/boiler --yes
     """
-    from fluvial.correct.erase import Erasure
+    from fluvial.operations.erase import Erasure
 
     name, value = _chosen(author, sensor, key)
     settings, catalog = settings_and_catalog()

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from fluvial.cli.options import TextOrJsonOption
-from fluvial.output.text_tables import aligned_lines
+from fluvial.serving.output.text_tables import aligned_lines
 
 if TYPE_CHECKING:
     from fluvial.declare.topics import Topic
@@ -82,7 +82,7 @@ def describe_graph(
 
 def _describe_table_keys(catalog: "Catalog", topic: str) -> dict[str, Any]:
     """A `Topic` only names a key of one text or integer, but that of a SQL table may have any columns."""
-    from fluvial.avro.sql_types import SQL_TABLE
+    from fluvial.formats.avro.sql_types import SQL_TABLE
 
     if (rules := catalog.schema_of(topic).get(SQL_TABLE)) is None:
         return {}
@@ -107,7 +107,7 @@ def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
 
 
 def _describe_pipeline(catalog: "Catalog", pipeline: "PlannedPipeline") -> dict[str, Any]:
-    from fluvial.provision.tables import table_spec
+    from fluvial.operations.provision.tables import table_spec
 
     rekey = pipeline.rekey
     selection = rekey.selection if rekey and rekey.selection else pipeline

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from fluvial.output.text_tables import aligned_lines
+from fluvial.serving.output.text_tables import aligned_lines
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.views.plan.costs import Cost, describe_node, estimate_costs, name_stored_rows, name_strategy
 from fluvial.stream_apps.views.plan.nodes import Exchange, Recompute

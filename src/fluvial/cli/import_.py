@@ -338,8 +338,8 @@ def _print_events(files: Sequence["FileSummary"], into: "EventTopic") -> None:
 
 
 def _print_dry_run(summary: "ImportSummary", into: "EventTopic", keys: Path) -> None:
-    from fluvial.avro.schema import times_per_second
     from fluvial.cli.import_view import series_lines
+    from fluvial.formats.avro.schema import times_per_second
 
     _, per_second = times_per_second(into.schema).get(into.event_time, ((), 1_000))
     for f in summary.files:

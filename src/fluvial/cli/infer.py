@@ -96,7 +96,7 @@ def infer(
         raise typer.BadParameter(f"it is for files, and {topic} is taken for a topic", param_hint=file_option)
     import asyncio
 
-    from fluvial.avro.registry import Registry
+    from fluvial.formats.avro.registry import Registry
     from fluvial.producers.external.change_inference import suggest_change_table
     from fluvial.producers.external.conversion import record_format
     from fluvial.producers.external.inference import CHANGES_NOTE, suggest

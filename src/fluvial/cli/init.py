@@ -9,8 +9,8 @@ import typer
 from fluvial.cli.options import TextOrJsonOption
 
 if TYPE_CHECKING:
-    from fluvial.provision import ProvisioningReport
-    from fluvial.provision.rights import ServiceRights
+    from fluvial.operations.provision import ProvisioningReport
+    from fluvial.operations.provision.rights import ServiceRights
     from fluvial.settings import Settings
 
 
@@ -69,7 +69,7 @@ def init(
 
     Example: fluvial init
     """
-    from fluvial.provision.deployment import provision
+    from fluvial.operations.provision.deployment import provision
     from fluvial.settings import load_settings
     from fluvial.stream_apps.loading import load_catalog, try_user_code
 
@@ -77,7 +77,7 @@ def init(
     catalog = load_catalog(settings)
     needed = []
     if rights is not None:
-        from fluvial.provision.rights import service_rights
+        from fluvial.operations.provision.rights import service_rights
 
         needed = [(role.replace("{service}", r.service), r) for r in service_rights(settings, catalog)]
     if rights == "show":
@@ -101,7 +101,7 @@ def init(
 
 
 def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]", output: str) -> None:
-    from fluvial.provision.rights import commands
+    from fluvial.operations.provision.rights import commands
 
     if output == "json":
         typer.echo(json.dumps([{"role": role, **asdict(rights)} for role, rights in needed], indent=2))
@@ -114,8 +114,8 @@ def _print_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]
 
 
 def _create_rights(settings: "Settings", needed: "list[tuple[str, ServiceRights]]") -> str:
-    from fluvial.cassandra import connected
-    from fluvial.provision.rights import create_acls, grant_permissions
+    from fluvial.operations.provision.rights import create_acls, grant_permissions
+    from fluvial.storage.cassandra import connected
     from fluvial.transport.admin import admin_client
 
     acls = create_acls(admin_client(settings.kafka), needed)

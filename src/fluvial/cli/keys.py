@@ -7,11 +7,11 @@ import typer
 
 from fluvial.cli.console import columns
 from fluvial.cli.settings import settings_for
-from fluvial.parsing.timestamps import TimeFormatError, iso, parse_duration_ms, parse_time
+from fluvial.formats.parsing.timestamps import TimeFormatError, iso, parse_duration_ms, parse_time
 
 if TYPE_CHECKING:
+    from fluvial.serving.web.keys import KeyFile, StoredKey
     from fluvial.settings import Settings
-    from fluvial.web.keys import KeyFile, StoredKey
 
 
 def register(app: typer.Typer) -> None:
@@ -112,7 +112,7 @@ def revoke(name: Annotated[str, typer.Argument(help="The key's name or id.")]) -
 
 
 def _file(settings: "Settings | None" = None) -> "KeyFile":
-    from fluvial.web.keys import KeyFile
+    from fluvial.serving.web.keys import KeyFile
 
     return KeyFile((settings or settings_for({})).gateway.keys_file)
 
@@ -123,9 +123,9 @@ def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
     Raises:
         ApiKeyError: a table cannot be restricted by a prefix.
     """
-    from fluvial.api.access import series_by_id
+    from fluvial.serving.api.access import series_by_id
+    from fluvial.serving.web.keys import ALL_TABLES, ApiKeyError
     from fluvial.stream_apps.loading import load_catalog
-    from fluvial.web.keys import ALL_TABLES, ApiKeyError
 
     catalog = load_catalog(settings)
     by_id = series_by_id(catalog, settings.gateway.pseudonyms).tables

@@ -9,7 +9,7 @@ from fluvial.cli.change import apply
 from fluvial.cli.console import progress
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import SettingsError
-from fluvial.monitoring.servers import require
+from fluvial.operations.monitoring.servers import require
 from fluvial.settings import load_settings
 from fluvial.stream_apps.loading import load_undeployed_catalog
 

@@ -9,7 +9,7 @@ import typer
 
 from fluvial.cli.options import ConstantsOption, any_path
 from fluvial.cli.settings import settings_and_catalog
-from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
+from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
 
 if TYPE_CHECKING:
     import pyarrow as pa
@@ -263,7 +263,7 @@ def _store(settings: "Settings", lookup: "Lookup", stored: "pa.Table", version: 
 
 
 def _print(table: "pa.Table", output: Format) -> None:
-    from fluvial.output import tabular
+    from fluvial.serving.output import tabular
 
     sys.stdout.flush()
     tabular.write(table, output, sys.stdout.buffer)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from fluvial.query import Query, QueryTable
+    from fluvial.serving.query import Query, QueryTable
     from fluvial.settings import Settings
     from fluvial.stream_apps.pipelines.declare.windows import Window
 
@@ -114,7 +114,7 @@ def partition_range(text: str | None) -> range:
     Raises:
         BadParameter: it is malformed or empty.
     """
-    from fluvial.columnar.records import EVERY_PARTITION
+    from fluvial.formats.columnar.records import EVERY_PARTITION
 
     if text is None:
         return EVERY_PARTITION
@@ -211,7 +211,7 @@ class QueryRequest:
         Raises:
             QueryError: there are two time ranges or limits.
         """
-        from fluvial.query import QueryError
+        from fluvial.serving.query import QueryError
 
         if self.start is not None and self.latest is not None:
             raise QueryError("--from and --latest cannot be combined", hint="use one of them")
@@ -264,10 +264,10 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     """
     from datetime import UTC, timedelta, tzinfo
 
-    from fluvial.parsing.timestamps import parse_time
-    from fluvial.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
-    from fluvial.query.fill import filled_table
-    from fluvial.query.plan import ALL_TIME
+    from fluvial.formats.parsing.timestamps import parse_time
+    from fluvial.serving.query import QueryError, TimeRange, describe_table, known_keys, parse_key, plan
+    from fluvial.serving.query.fill import filled_table
+    from fluvial.serving.query.plan import ALL_TIME
 
     zone: tzinfo = UTC
     if request.zone is not None:
@@ -311,15 +311,15 @@ def read_all(session: "Any", query: "Query", latest: int | None) -> "pa.Table":
     Raises:
         QueryError: Cassandra does not answer.
     """
-    from fluvial.query import read, read_latest
+    from fluvial.serving.query import read, read_latest
 
     return read_latest(session, query, latest) if latest else read(session, query)
 
 
 def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
     """Print on stderr that there are no rows, and some existing keys."""
-    from fluvial.query import iso, known_keys
-    from fluvial.query.plan import ALL_TIME
+    from fluvial.serving.query import iso, known_keys
+    from fluvial.serving.query.plan import ALL_TIME
 
     keys = ", ".join(" ".join(map(str, key)) for key in query.keys[:5])
     begin, end = query.range.begin, query.range.end
@@ -334,7 +334,7 @@ def report_no_rows(session: "Any", query: "Query", latest: int | None) -> None:
 
 
 def _resolved(session: "Any", keyspace: str, base: str, span: "Any", max_points: int) -> "QueryTable":
-    from fluvial.query import describe_tables, non_empty_tables, resolve
+    from fluvial.serving.query import describe_tables, non_empty_tables, resolve
 
     tables = describe_tables(session, keyspace)
     known = {t.name: t for t in tables}

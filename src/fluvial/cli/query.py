@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 
     import pyarrow as pa
 
-    from fluvial.query import Query, QueryTable
+    from fluvial.serving.query import Query, QueryTable
     from fluvial.settings import Settings
     from fluvial.stream_apps.pipelines.declare.windows import Window
 
@@ -127,7 +127,7 @@ def query(
     form = fmt or format_of(output)
     check_output(form, output, sys.stdout.isatty())
     if plot and form != "table" and output is None:
-        from fluvial.query import QueryError
+        from fluvial.serving.query import QueryError
 
         raise QueryError("--plot and the data would both go to stdout", hint="write the data to a file with --output")
     found = _answer(settings, request, form, plot, output)
@@ -138,7 +138,7 @@ def query(
 def report_expired_rows(settings: "Settings", query: "Query") -> None:
     """Print on stderr where rows are that the table no longer has."""
 
-    from fluvial.query import iso
+    from fluvial.serving.query import iso
     from fluvial.stream_apps.loading import load_catalog
 
     for pipeline in load_catalog(settings).pipelines:
@@ -156,7 +156,7 @@ def _list_tables(fmt: Format | None, output: Path | None) -> None:
     Raises:
         QueryError: that command does not support the format.
     """
-    from fluvial.query import QueryError
+    from fluvial.serving.query import QueryError
 
     if output is not None or fmt == "parquet" or fmt == "arrow":
         raise QueryError("the list of tables is printed as table, csv or json", hint="fluvial tables --format csv")
@@ -167,8 +167,8 @@ def format_of(output: Path | None) -> Format:
     """Return the format for a file name."""
     if output is None:
         return "table"
-    from fluvial.output.plotting import IMAGE_FORMATS
-    from fluvial.query import QueryError
+    from fluvial.serving.output.plotting import IMAGE_FORMATS
+    from fluvial.serving.query import QueryError
 
     suffix = output.suffix.lower()
     if suffix in IMAGE_FORMATS:
@@ -182,8 +182,8 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
     Raises:
         QueryError: it would.
     """
-    from fluvial.output.tabular import BINARY
-    from fluvial.query import QueryError
+    from fluvial.serving.output.tabular import BINARY
+    from fluvial.serving.query import QueryError
 
     if output is not None and output.suffix.lower() in _WORKBOOKS:
         raise QueryError(
@@ -197,9 +197,9 @@ def check_output(fmt: Format, output: Path | None, terminal: bool) -> None:
 def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool, output: Path | None) -> "Query":
     import pyarrow as pa
 
-    from fluvial.cassandra import connected
-    from fluvial.output.tabular import atomic_file, in_zone, readable_columns, write
-    from fluvial.query.reader import schema_of
+    from fluvial.serving.output.tabular import atomic_file, in_zone, readable_columns, write
+    from fluvial.serving.query.reader import schema_of
+    from fluvial.storage.cassandra import connected
 
     windows = declared_windows(settings, request)
     # Programs read the other formats, and get UTC unless they ask for a zone.
@@ -238,11 +238,11 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
 def _read_batches(
     session: "Any", query: "Query", request: QueryRequest, window: "Window | None"
 ) -> "Iterator[pa.RecordBatch]":
-    from fluvial.query import read_batches, read_pages, series
+    from fluvial.serving.query import read_batches, read_pages, series
 
     if not request.fill:
         return read_batches(session, query)
-    from fluvial.query.fill import FillingReader, parse_fill, seen_in_catalogue
+    from fluvial.serving.query.fill import FillingReader, parse_fill, seen_in_catalogue
     from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
 
     table = query.table
@@ -254,7 +254,7 @@ def _read_batches(
 def write_stream(batches: "Iterator[pa.RecordBatch]", schema: "pa.Schema", fmt: Format, output: Path | None) -> int:
     """Write rows to a file or to stdout as they arrive, in any format except ``table``; return their number."""
 
-    from fluvial.output.tabular import atomic_file, write_batches
+    from fluvial.serving.output.tabular import atomic_file, write_batches
 
     if output is None:
         return write_batches(batches, schema, fmt, sys.stdout.buffer)
@@ -295,7 +295,7 @@ def plot(
     Example: fluvial plot sensor_minute s1 temperature --key s2,temperature --from -6h --output day.png
     """
 
-    from fluvial.cassandra import connected
+    from fluvial.storage.cassandra import connected
 
     request = QueryRequest(
         *("plot", table, tuple(key or ()), tuple(keys or ()), start, end, latest, names(columns)),
@@ -325,7 +325,7 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
     from rich.console import Console
     from rich.text import Text
 
-    from fluvial.output.plotting import BAND, DOT, draw_text, plot_series
+    from fluvial.serving.output.plotting import BAND, DOT, draw_text, plot_series
 
     size = shutil.get_terminal_size((100, 30))
     console = Console(highlight=False, soft_wrap=True)
@@ -345,7 +345,7 @@ def draw_in_terminal(data: "pa.Table", query: "Query", columns: "Sequence[str]",
 
 
 def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", output: Path, title: str | None) -> None:
-    from fluvial.output.plotting import draw_image
+    from fluvial.serving.output.plotting import draw_image
 
     lines = _series(data, query)
     shown = title or (f"{query.table.name} {lines[0][0]}" if len(lines) == 1 else query.table.name)
@@ -401,9 +401,9 @@ def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
     import pyarrow as pa
     import pyarrow.compute as pc
 
-    from fluvial.output.plotting import PlotError
-    from fluvial.output.tabular import is_number
-    from fluvial.query.tables import CATALOGUED_MS
+    from fluvial.serving.output.plotting import PlotError
+    from fluvial.serving.output.tabular import is_number
+    from fluvial.serving.query.tables import CATALOGUED_MS
     from fluvial.stream_apps.views.results.layout import NULL_KEY
 
     if not table.time:
@@ -424,7 +424,7 @@ def _only(rows: "pa.Table", named: "Mapping[str, Any]") -> "pa.Table":
 
 
 def _check_series_count(series: int) -> None:
-    from fluvial.output.plotting import PlotError
+    from fluvial.serving.output.plotting import PlotError
 
     if series > MAX_SERIES:
         raise PlotError(f"{series} series in one image", hint=f"select at most {MAX_SERIES}")
@@ -437,8 +437,8 @@ def tables(fmt: ListFormatOption = "table") -> None:
 
     Example: fluvial tables
     """
-    from fluvial.cassandra import connected
-    from fluvial.query import describe_tables
+    from fluvial.serving.query import describe_tables
+    from fluvial.storage.cassandra import connected
 
     cassandra = settings_for({}).cassandra
     with connected(cassandra, "read") as session:
@@ -473,9 +473,9 @@ def series(
 
     Example: fluvial series sensor_minute sensor-00 --limit 20
     """
-    from fluvial.cassandra import connected
-    from fluvial.query import QueryError, describe_table, describe_tables
-    from fluvial.query import series as listed
+    from fluvial.serving.query import QueryError, describe_table, describe_tables
+    from fluvial.serving.query import series as listed
+    from fluvial.storage.cassandra import connected
 
     settings = settings_for({})
     keyspace = settings.cassandra.keyspace
@@ -542,7 +542,7 @@ def _as_rows(tables: "list[QueryTable]") -> "pa.Table":
 def _with_text(found: "pa.Table") -> "pa.Table":
     import pyarrow as pa
 
-    from fluvial.query import key_text
+    from fluvial.serving.query import key_text
 
     keys = pa.array([key_text(key) for key in found["key"].to_pylist()], pa.string())
     return found.set_column(0, "key", keys)
@@ -551,8 +551,8 @@ def _with_text(found: "pa.Table") -> "pa.Table":
 def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
     import pyarrow as pa
 
-    from fluvial.columnar.arrow import UTC_MS
-    from fluvial.query.tables import all_series
+    from fluvial.formats.columnar.arrow import UTC_MS
+    from fluvial.serving.query.tables import all_series
 
     rows = []
     for name in names:
@@ -568,7 +568,7 @@ def _counts(session: "Any", keyspace: str, names: list[str]) -> "pa.Table":
 
 
 def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table":
-    from fluvial.query import QueryError, TimeRange, describe_table, plan, read, read_latest
+    from fluvial.serving.query import QueryError, TimeRange, describe_table, plan, read, read_latest
 
     shape = describe_table(session, keyspace, "site_day")
     columns = ["sensor_id", "metric", "window_start", "count", "mean", "min", "max", "last", "final"]
@@ -582,6 +582,6 @@ def _of_site(session: "Any", keyspace: str, site: str, limit: int) -> "pa.Table"
 
 
 def _show(found: "pa.Table", fmt: ListFormat) -> None:
-    from fluvial.output.tabular import write
+    from fluvial.serving.output.tabular import write
 
     write(found, fmt, sys.stdout.buffer)

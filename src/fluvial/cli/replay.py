@@ -9,7 +9,7 @@ import typer
 from fluvial.cli.console import columns, progress
 from fluvial.cli.options import HttpPortOption, YesOption, existing_archive, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
-from fluvial.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
+from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_duration_ms, parse_time
 
 if TYPE_CHECKING:
     from fluvial.stream_apps.pipelines.replay.plan import ReplayPlan
@@ -82,8 +82,8 @@ def replay(
     import asyncio
 
     from fluvial.diagnostics.progress import ProgressMetrics
-    from fluvial.log.replays import ReplayError
-    from fluvial.monitoring.health import monitored
+    from fluvial.operations.monitoring.health import monitored
+    from fluvial.storage.log.replays import ReplayError
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
     from fluvial.stream_apps.pipelines.replay.run import ReplayRun

@@ -10,7 +10,7 @@ import typer
 from fluvial.cli.console import progress
 from fluvial.cli.options import HttpPortOption
 from fluvial.cli.settings import settings_and_catalog
-from fluvial.parsing.timestamps import iso
+from fluvial.formats.parsing.timestamps import iso
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog
@@ -58,9 +58,9 @@ def run(
     """
     import asyncio
 
-    from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.together import run_together, run_until_caught_up
+    from fluvial.storage.log.replays import check_generation
     from fluvial.transport.gaps import AcceptedGaps
 
     settings, catalog = settings_and_catalog({"worker.pipelines": pipelines, "watch.port": http_port})
@@ -94,9 +94,9 @@ def worker(
 
     Example: fluvial worker --pipelines sensor_minute,sensor_hour
     """
-    from fluvial.log.replays import check_generation
     from fluvial.run.deployed import run_deployed
     from fluvial.run.worker import run_worker
+    from fluvial.storage.log.replays import check_generation
     from fluvial.transport.gaps import AcceptedGaps
 
     settings, catalog = settings_and_catalog(

@@ -14,7 +14,7 @@ from fluvial.cli.settings import settings_for
 from fluvial.errors import FluvialError
 
 if TYPE_CHECKING:
-    from fluvial.sql import Database, Options
+    from fluvial.serving.sql import Database, Options
 
 PROMPT, CONTINUATION = "sql> ", "...> "
 # Aligning columns needs all rows as text in memory.
@@ -48,8 +48,8 @@ def sql(
     Example: fluvial sql "SELECT sensor_id, max(max) FROM sensor_hour WHERE window_start > now() - INTERVAL 7 DAY GROUP BY 1"
     """
 
-    from fluvial.output.tabular import BINARY
-    from fluvial.sql import Options, StatementError, connect
+    from fluvial.serving.output.tabular import BINARY
+    from fluvial.serving.sql import Options, StatementError, connect
 
     settings = settings_for({"sql.timeout_seconds": timeout})
     form = fmt or format_of(output)
@@ -102,8 +102,8 @@ def print_result(database: "Database", statement: str, options: "Options", fmt: 
     """
     from contextlib import ExitStack
 
-    from fluvial.output.tabular import atomic_file, write
-    from fluvial.sql import LimitError
+    from fluvial.serving.output.tabular import atomic_file, write
+    from fluvial.serving.sql import LimitError
 
     with ExitStack() as stack:
         # A progress bar would be drawn between the rows that a terminal gets.

@@ -10,14 +10,14 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, TypeVar
 
 from fluvial.cli.console import columns
-from fluvial.cluster import ServerStatus
 from fluvial.diagnostics.logs import mask_credentials
 from fluvial.errors import FluvialError
-from fluvial.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
-from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.operations.cluster import ServerStatus
+from fluvial.operations.monitoring.servers import CassandraStatus, KafkaStatus, NotAnswering, RegistryStatus, Status
 
 if TYPE_CHECKING:
-    from fluvial.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
+    from fluvial.operations.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
     from fluvial.settings import Settings
     from fluvial.stream_apps.pipelines.audit.repairs import RepairCounts
     from fluvial.stream_apps.views.audit.incomplete import IncompleteView

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, as_tuple_of
+from fluvial.formats.parsing.arguments import CheckedArguments, as_tuple_of
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline

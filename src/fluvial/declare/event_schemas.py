@@ -4,9 +4,9 @@ import copy
 from collections.abc import Sequence
 from typing import Any
 
-from fluvial.avro.schema import parse_type
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.schema import parse_type
 
 
 def declared_schemas(declarations: Sequence[Declaration]) -> dict[str, dict[str, Any]]:

@@ -6,7 +6,7 @@ from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, Literal, NoReturn, get_args
 
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments
+from fluvial.formats.parsing.arguments import CheckedArguments
 
 Format = Literal["json", "avro", "protobuf", "debezium"]
 TimeUnit = Literal["auto", "s", "ms", "us", "ns"]

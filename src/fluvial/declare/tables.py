@@ -7,7 +7,7 @@ from fluvial.declare.defaults import DefaultInt, DefaultStr, is_default
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Names, field_names
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, require_type
+from fluvial.formats.parsing.arguments import CheckedArguments, require_type
 from fluvial.stream_apps.pipelines.declare.windows import Window
 
 Bucket = Literal["day", "month"]

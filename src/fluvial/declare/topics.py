@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.external import External
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, require_type
+from fluvial.formats.parsing.arguments import CheckedArguments, require_type
 
 LATE_SUFFIX = ".late"
 DEAD_LETTER_SUFFIX = ".dead-letter"

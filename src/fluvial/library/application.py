@@ -11,21 +11,21 @@ from typing import Any, Self
 
 import pyarrow as pa
 
-from fluvial.cassandra import close, connect
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import Topic
 from fluvial.errors import FluvialError, PipelineError, ProvisioningError
+from fluvial.formats.parsing.timestamps import EARLIEST, parse_time
 from fluvial.library.events import EventData
 from fluvial.library.publishing import EventPublisher
 from fluvial.library.services import catch_up, run_services
 from fluvial.library.threads import run_in_own_loop
-from fluvial.parsing.timestamps import EARLIEST, parse_time
-from fluvial.provision import ProvisioningReport
-from fluvial.provision.deployment import provision
-from fluvial.query import TimeRange, describe_table, plan, read
-from fluvial.query.plan import Order
+from fluvial.operations.provision import ProvisioningReport
+from fluvial.operations.provision.deployment import provision
+from fluvial.serving.query import TimeRange, describe_table, plan, read
+from fluvial.serving.query.plan import Order
+from fluvial.serving.sql import Database
 from fluvial.settings import Settings, settings_from
-from fluvial.sql import Database
+from fluvial.storage.cassandra import close, connect
 from fluvial.stream_apps.loading import load_catalog, try_user_code
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline

@@ -8,12 +8,12 @@ from typing import Any, Protocol, runtime_checkable
 import numpy as np
 import pyarrow as pa
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.sql_types import RECORD_TIME
-from fluvial.avro.tables import TableRules
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.records import I64, Column, Spans
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.sql_types import RECORD_TIME
+from fluvial.formats.avro.tables import TableRules
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.records import I64, Column, Spans
 from fluvial.producers.convert.sql_columns import convert_field
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.event_topics import EventField, event_fields

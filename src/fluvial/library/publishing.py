@@ -5,8 +5,8 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-from fluvial.avro.registry import Registry
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.registry import Registry
 from fluvial.library.events import EventData, EventRecords, encode_events
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import check_private_fields

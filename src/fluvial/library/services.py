@@ -4,12 +4,12 @@ import asyncio
 import logging
 from collections.abc import Callable
 
-from fluvial.correct.rebuild.services import deployed_settings, wait_for_revision
-from fluvial.log.replays import check_generation
+from fluvial.operations.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import watch_rotation
 from fluvial.run.together import run_together, run_until_caught_up
 from fluvial.settings import Settings
+from fluvial.storage.log.replays import check_generation
 from fluvial.transport.deployment import read_deployment
 
 log = logging.getLogger(__name__)

@@ -2,9 +2,9 @@
 
 from collections import Counter
 
-from fluvial.avro.fields import FieldKind, RecordSchema, field_kind, field_type
-from fluvial.avro.schema import times_per_second
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.formats.avro.fields import FieldKind, RecordSchema, field_kind, field_type
+from fluvial.formats.avro.schema import times_per_second
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 
 KEYS: tuple[FieldKind, ...] = ("text", "integer")

@@ -5,11 +5,11 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any, Literal
 
-from fluvial.avro.schema import load_schema
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX, Topic
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.schema import load_schema
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planner import GRAPH_PASSES
 from fluvial.plan.plans import TopicPlan, plan_topics, select_pipelines

@@ -9,12 +9,12 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from fluvial.avro.fields import RecordSchema, field_type
-from fluvial.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.declare.event_schemas import declared_schemas
 from fluvial.declare.external import METRIC, UNIT, VALUE, External
 from fluvial.declare.topics import SHIPPED_TOPICS, Topic
 from fluvial.errors import PipelineError, SchemaError
+from fluvial.formats.avro.fields import RecordSchema, field_type
+from fluvial.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.plan.checks import KEYS, SCALARS, check_kind, check_time
 from fluvial.plan.drafts import GraphDraft, names_its_event, sources_of
 from fluvial.stream_apps.pipelines.declare.joins import Join

@@ -14,31 +14,31 @@ from urllib.parse import urlsplit
 
 import pyarrow as pa
 
-from fluvial.api.access import NOTHING_BY_ID, AccessControl, SeriesById, series_by_id
-from fluvial.api.app import api_app
-from fluvial.api.context import Api, ApiMetrics
-from fluvial.api.declaration import describe_declaration
-from fluvial.api.formats import json_rows
-from fluvial.api.live import LiveHub, ResultTopics
-from fluvial.api.parameters import CursorSigner, Limits
-from fluvial.api.reader import CassandraReader, reading_settings
-from fluvial.api.statements import StatementRunner
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import close, connect
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily, ServiceCollector
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.monitoring.health import Heartbeat
-from fluvial.monitoring.pipeline import PipelineObserver, pipeline_metrics
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.monitoring.health import Heartbeat
+from fluvial.operations.monitoring.pipeline import PipelineObserver, pipeline_metrics
 from fluvial.plan.graph import Catalog
-from fluvial.query.cells import load
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
+from fluvial.serving.api.access import NOTHING_BY_ID, AccessControl, SeriesById, series_by_id
+from fluvial.serving.api.app import api_app
+from fluvial.serving.api.context import Api, ApiMetrics
+from fluvial.serving.api.declaration import describe_declaration
+from fluvial.serving.api.formats import json_rows
+from fluvial.serving.api.live import LiveHub, ResultTopics
+from fluvial.serving.api.parameters import CursorSigner, Limits
+from fluvial.serving.api.reader import CassandraReader, reading_settings
+from fluvial.serving.api.statements import StatementRunner
+from fluvial.serving.query.cells import load
+from fluvial.serving.sql import Database
+from fluvial.serving.web.access_log import access_log, observed_logins
+from fluvial.serving.web.http_server import HttpServer
+from fluvial.serving.web.keys import ANONYMOUS_READER, KeyFile
+from fluvial.serving.web.loopback import is_loopback, loopback_only
 from fluvial.settings import ApiSettings, Settings
-from fluvial.sql import Database
-from fluvial.web.access_log import access_log, observed_logins
-from fluvial.web.http_server import HttpServer
-from fluvial.web.keys import ANONYMOUS_READER, KeyFile
-from fluvial.web.loopback import is_loopback, loopback_only
+from fluvial.storage.cassandra import close, connect
 
 log = logging.getLogger(__name__)
 
@@ -113,7 +113,7 @@ def _mysql_server(api: Api, statements: StatementRunner, api_settings: ApiSettin
     if api_settings.mysql_url is None:
         return nullcontext()
     try:
-        from fluvial.api.mysql.server import mysql_server
+        from fluvial.serving.api.mysql.server import mysql_server
     except ModuleNotFoundError as e:
         raise SettingsError(f"api.mysql_url needs the package {e.name}", hint="pip install 'mysql-mimic<3.1'") from None
     return mysql_server(api, statements, api_settings)

@@ -6,36 +6,36 @@ from contextlib import closing
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import cassandra_errors, connected
-from fluvial.cassandra.names import protect_name
-from fluvial.correct.rebuild import ChangeError
-from fluvial.correct.rebuild.changes import ChangePlan
-from fluvial.correct.rebuild.deployed import Deployed, delete_checkpoints, read_deployed
-from fluvial.correct.rebuild.progress import RebuildProgress
-from fluvial.correct.rebuild.reach import now_ms
-from fluvial.correct.rebuild.rebuilds import RebuildPlanner
-from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
-from fluvial.log.bounds import read_logs
-from fluvial.log.sources import TopicSource
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.provision.alterations import alter_table, replace_schema
+from fluvial.operations.provision.deployment import provision
+from fluvial.operations.provision.tables import DDL_SECONDS, table_spec
+from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.changes import ChangePlan
+from fluvial.operations.rebuild.deployed import Deployed, delete_checkpoints, read_deployed
+from fluvial.operations.rebuild.progress import RebuildProgress
+from fluvial.operations.rebuild.reach import now_ms
+from fluvial.operations.rebuild.rebuilds import RebuildPlanner
+from fluvial.operations.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.positions import read_positions
-from fluvial.provision.alterations import alter_table, replace_schema
-from fluvial.provision.deployment import provision
-from fluvial.provision.tables import DDL_SECONDS, table_spec
-from fluvial.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.run.recopying import Recopying, keep_copy
 from fluvial.run.seeding import Seeding
 from fluvial.run.sink import build_sink
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
+from fluvial.storage.cassandra import cassandra_errors, connected
+from fluvial.storage.cassandra.names import protect_name
+from fluvial.storage.log.bounds import read_logs
+from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.rebuild.newest_rows import read_newest_of_several
 from fluvial.stream_apps.pipelines.rebuild.old_rows import OldRows

@@ -2,15 +2,15 @@
 
 import asyncio
 
-from fluvial.correct.rebuild import UnfinishedError
-from fluvial.correct.rebuild.progress import RebuildProgress
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError
-from fluvial.log.replays import check_generation
+from fluvial.operations.rebuild import UnfinishedError
+from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.plan.graph import Catalog
 from fluvial.run.together import run_until_caught_up
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
+from fluvial.storage.log.replays import check_generation
 from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps
 from fluvial.transport.deployment import read_deployment
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
-from fluvial.correct.rebuild.services import deployed_settings, wait_for_revision
-from fluvial.monitoring.health import monitored
+from fluvial.operations.monitoring.health import monitored
+from fluvial.operations.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import run_service, stop_on_signal
 from fluvial.settings import Settings

@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
-from fluvial.correct.rebuild import UnfinishedError
-from fluvial.correct.rebuild.progress import RebuildProgress
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError
+from fluvial.operations.rebuild import UnfinishedError
+from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.plan.graph import Catalog
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings

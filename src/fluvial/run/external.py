@@ -6,12 +6,12 @@ from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.errors import FluvialError, PipelineError
-from fluvial.monitoring.health import monitored
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.operations.monitoring.health import monitored
 from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.producers.external.names import letter_topic, position_topic
 from fluvial.producers.external.positions import read_position

@@ -8,12 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Literal
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import load_schema
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily
 from fluvial.errors import PublishError, SettingsError
-from fluvial.monitoring.health import monitored
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import load_schema
+from fluvial.operations.monitoring.health import monitored
+from fluvial.operations.provision.topics import ensure_topics, retention_ms, topic_spec
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import DELETIONS, check_private_fields, fields_of_topic, pseudonym_keys
 from fluvial.producers.event_topics import EventTopic, event_fields, event_topic
@@ -22,7 +23,6 @@ from fluvial.producers.feeds.post_table import find_post_table
 from fluvial.producers.feeds.sources import EventStreamSource, FeedSource, JetstreamSource, NdjsonSource
 from fluvial.producers.gateway.validation import EventValidator, event_validator
 from fluvial.producers.ticks import event_clock
-from fluvial.provision.topics import ensure_topics, retention_ms, topic_spec
 from fluvial.run.lifecycle import stop_on_signal
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.transport.admin import admin_client, partition_counts

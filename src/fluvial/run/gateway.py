@@ -11,9 +11,9 @@ from urllib.parse import urlsplit
 
 import grpc
 
-from fluvial.avro.registry import Registry
 from fluvial.diagnostics.traces import traced
 from fluvial.errors import FluvialError, SettingsError
+from fluvial.formats.avro.registry import Registry
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.mapping import load_mappings
 from fluvial.producers.gateway.auth import authenticator
@@ -29,12 +29,12 @@ from fluvial.producers.gateway.sparkplug import BirthFile
 from fluvial.producers.gateway.validation import EventValidator, event_validators
 from fluvial.producers.ticks import event_clock
 from fluvial.run.lifecycle import SPARE_FILES, cached, raise_open_file_limit, stop_on_signal
+from fluvial.serving.web.access_log import access_log, begin_request, observed_logins
+from fluvial.serving.web.http_server import HttpServer
+from fluvial.serving.web.loopback import is_loopback, loopback_only
 from fluvial.settings import GatewaySettings, Settings
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.bulk import BulkPublisher
-from fluvial.web.access_log import access_log, begin_request, observed_logins
-from fluvial.web.http_server import HttpServer
-from fluvial.web.loopback import is_loopback, loopback_only
 
 log = logging.getLogger(__name__)
 

@@ -13,10 +13,10 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.tables import TableRules
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.tables import TableRules
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import check_private_fields, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import EventTopic, event_fields

@@ -1,13 +1,13 @@
 """``fluvial alerts notify`` as a process."""
 
-from fluvial.alerts.delivery import DEAD_LETTERS, AlertDelivery, Webhook, alert_dead_letter
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.errors import SchemaError, SettingsError
-from fluvial.monitoring.health import monitored
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.operations.monitoring.health import monitored
 from fluvial.plan.graph import DEAD_LETTER
 from fluvial.run.lifecycle import stop_on_signal
+from fluvial.serving.alerts.delivery import DEAD_LETTERS, AlertDelivery, Webhook, alert_dead_letter
 from fluvial.settings import Settings
 from fluvial.transport.alert_consumer import AlertConsumer, AlertRecord
 from fluvial.transport.publisher import ProducerRecord, Publisher

@@ -4,7 +4,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from fluvial.correct.rebuild.services import settings_without
+from fluvial.operations.rebuild.services import settings_without
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.gaps import MissingOffsetsError

@@ -10,19 +10,19 @@ from uuid import UUID
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas
-from fluvial.columnar.columns import repeat_text
-from fluvial.columnar.records import RecordColumns, Spans, StringLists
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.external import External
 from fluvial.declare.topics import Topic
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.columnar.columns import repeat_text
+from fluvial.formats.columnar.records import RecordColumns, Spans, StringLists
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat
 from fluvial.producers.gateway.validation import EventValidator
-from fluvial.query.cells import load
+from fluvial.serving.query.cells import load
 from fluvial.sinks.bulk.row_format import TimeBase, convert_rows
 from fluvial.sinks.bulk.schema import TableSchema
 from fluvial.sinks.rows import InsertPlan, RowTimestamps, group_keys, row_batches, rows_as_bytes, string_list_cells

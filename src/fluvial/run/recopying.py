@@ -9,15 +9,17 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.correct.rebuild import ChangeError, UnfinishedError
-from fluvial.correct.rebuild.copies import NewCopy
-from fluvial.correct.rebuild.reach import now_ms
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX, Topic
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.errors import PublishError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.operations.provision.alterations import replace_schema
+from fluvial.operations.provision.topics import delete_topics
+from fluvial.operations.rebuild import ChangeError, UnfinishedError
+from fluvial.operations.rebuild.copies import NewCopy
+from fluvial.operations.rebuild.reach import now_ms
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.conversion import Converter, new_converter
 from fluvial.producers.external.copier import FETCH_BYTES, TRANSACTION_SECONDS, announce_copied, publish_portion
@@ -27,8 +29,6 @@ from fluvial.producers.external.names import copier_id, letter_topic, position_t
 from fluvial.producers.external.positions import Position, read_position
 from fluvial.producers.external.progress import CopyCounts, offsets_between
 from fluvial.producers.external.time_order import TimeOrder
-from fluvial.provision.alterations import replace_schema
-from fluvial.provision.topics import delete_topics
 from fluvial.run.external import new_letter_writer
 from fluvial.run.waiting import POLL_SECONDS, STOP_SECONDS
 from fluvial.settings import Settings

@@ -9,16 +9,16 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.archive.locations import storage_at
-from fluvial.archive.reader import archived_bounds, archived_gaps, archived_partitions, first_since
-from fluvial.cassandra import close, connect
-from fluvial.log.erased import erased_for
-from fluvial.log.replays import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
-from fluvial.log.sources import ArchiveSource, TopicSource
-from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.storage.archive.locations import storage_at
+from fluvial.storage.archive.reader import archived_bounds, archived_gaps, archived_partitions, first_since
+from fluvial.storage.cassandra import close, connect
+from fluvial.storage.log.erased import erased_for
+from fluvial.storage.log.replays import REFUSED, MissingReplaysError, ReplayRecord, ReplayRecords
+from fluvial.storage.log.sources import ArchiveSource, TopicSource
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.repair.slices import Offsets, StartRange, Surroundings
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased

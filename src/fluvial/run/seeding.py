@@ -6,16 +6,16 @@ from collections.abc import Mapping
 from dataclasses import replace
 from functools import partial
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.registry import Registry
-from fluvial.correct.rebuild.deployed import Deployed
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
-from fluvial.log.sources import ArchiveSource, archived_ranges
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
+from fluvial.storage.log.sources import ArchiveSource, archived_ranges
 from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason

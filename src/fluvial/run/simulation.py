@@ -3,8 +3,8 @@
 import time
 from collections.abc import Callable
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
 from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_topic
 from fluvial.producers.simulation import ArrivalPublisher, SimulationPlan, SimulationProgress

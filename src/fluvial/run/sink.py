@@ -8,23 +8,25 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.cassandra import DRIVER_ERRORS, CassandraError, close, connect
-from fluvial.columnar.records import RecordColumns, RowError
-from fluvial.correct.rebuild.former_rows import skipping_former_rows
-from fluvial.correct.rebuild.services import require_deployed
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.declare.tables import Table
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
-from fluvial.monitoring.health import monitored
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.operations.monitoring.health import monitored
+from fluvial.operations.rebuild.former_rows import skipping_former_rows
+from fluvial.operations.rebuild.services import require_deployed
+from fluvial.operations.stores.losses import StoreCheck
+from fluvial.operations.stores.watch import StoreWatch
 from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target, view_target
+from fluvial.storage.cassandra import DRIVER_ERRORS, CassandraError, close, connect
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
@@ -33,8 +35,6 @@ from fluvial.transport.erased import read_erased_rows, read_outdated
 from fluvial.transport.gaps import AcceptedGaps
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.sink_gaps import record_sink_gap
-from fluvial.verify.stores.losses import StoreCheck
-from fluvial.verify.stores.watch import StoreWatch
 
 log = logging.getLogger(__name__)
 

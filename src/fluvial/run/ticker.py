@@ -2,7 +2,7 @@
 
 import time
 
-from fluvial.monitoring.health import monitored
+from fluvial.operations.monitoring.health import monitored
 from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import Ticker
 from fluvial.run.lifecycle import stop_on_signal

@@ -8,10 +8,10 @@ from functools import partial
 
 from faust.types import TP
 
-from fluvial.avro.registry import Registry
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
 from fluvial.diagnostics.traces import traced
-from fluvial.monitoring.health import ReadinessCheck, monitored
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.monitoring.health import ReadinessCheck, monitored
 from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import Ticker
 from fluvial.run.external import Copiers, open_copiers

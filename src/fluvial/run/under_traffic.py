@@ -10,11 +10,11 @@ from collections.abc import Collection
 
 from faust.types import TP
 
-from fluvial.correct.rebuild.progress import RebuildProgress
-from fluvial.log.bounds import read_logs
+from fluvial.operations.rebuild.progress import RebuildProgress
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps
 from fluvial.stream_apps.worker import FLUSH_SECONDS, Worker
 from fluvial.transport.groups import GroupProgress, Patience

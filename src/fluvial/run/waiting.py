@@ -5,10 +5,10 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from fluvial.avro.registry import Registry
-from fluvial.correct.rebuild import UnfinishedError
-from fluvial.correct.rebuild.progress import Backlog, RebuildProgress
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.rebuild import UnfinishedError
+from fluvial.operations.rebuild.progress import Backlog, RebuildProgress
 from fluvial.plan.graph import Catalog
 from fluvial.run.lifecycle import run_apps
 from fluvial.run.sink import build_sink

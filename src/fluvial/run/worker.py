@@ -7,21 +7,21 @@ from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.correct.rebuild.services import require_deployed
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC
 from fluvial.diagnostics.logs import set_up_logging
 from fluvial.diagnostics.traces import NO_TRACING, Tracer, traced
 from fluvial.errors import FluvialError
-from fluvial.monitoring.health import monitored
-from fluvial.monitoring.servers import require
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.operations.monitoring.health import monitored
+from fluvial.operations.monitoring.servers import require
+from fluvial.operations.provision.retention import raise_retentions
+from fluvial.operations.provision.topics import required_retentions
+from fluvial.operations.rebuild.services import require_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
-from fluvial.provision.retention import raise_retentions
-from fluvial.provision.topics import required_retentions
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.overtaken import run_without_overtaken
@@ -124,7 +124,7 @@ def building_worker(
         if generation > deployment.recorded_generation:
             warming_up.result()  # declarations that fail must not be recorded
             # Slow to import, and rarely needed.
-            from fluvial.correct.rebuild.raised_generation import record_raised_generation
+            from fluvial.operations.rebuild.raised_generation import record_raised_generation
 
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
@@ -181,7 +181,7 @@ def _check_stores(settings: Settings, catalog: Catalog, deployment: DeploymentRe
 
     Sinks make the same check before they write.
     """
-    from fluvial.verify.stores.losses import find_topic_losses, require_same_log  # imports Cassandra's driver
+    from fluvial.operations.stores.losses import find_topic_losses, require_same_log  # imports Cassandra's driver
 
     try:
         losses = find_topic_losses(settings, catalog, deployment)
@@ -200,7 +200,7 @@ def _alert_history(settings: Settings) -> AlertHistory:
 
 
 def _find_split_keys(settings: Settings, catalog: Catalog) -> list[SplitWarning]:
-    from fluvial.verify.audit.split_keys import find_split_topics  # slow to import, and rarely needed
+    from fluvial.operations.audit.split_keys import find_split_topics  # slow to import, and rarely needed
 
     return [
         SplitWarning(

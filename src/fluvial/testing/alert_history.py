@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.alerts.stored import TABLE
+from fluvial.serving.alerts.stored import TABLE
 from fluvial.stream_apps.pipelines.alerts.history import stored_alert_rows
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import StoredRows

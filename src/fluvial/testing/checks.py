@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Any
 from uuid import UUID
 
-from fluvial.avro.schema import SCHEMA_DIR
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import lineage, plan_topics
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline

@@ -9,11 +9,11 @@ from typing import Any
 
 import fastavro
 
-from fluvial.avro.schema import StaticSchemas
-from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.declare.topics import Topic
 from fluvial.errors import SchemaError
-from fluvial.parsing.timestamps import ms_from_datetime, parse_time
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.formats.parsing.timestamps import ms_from_datetime, parse_time
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.conversion import Converter
 from fluvial.producers.external.json_format import JsonFormat

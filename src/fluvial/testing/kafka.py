@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import numpy as np
 from faust.types import TP
 
-from fluvial.columnar.records import I64, Spans
+from fluvial.formats.columnar.records import I64, Spans
 from fluvial.stream_apps.checkpoints.store import StoredRecord
 from fluvial.testing.loop import NO_PROCESS, Process, VirtualLoop
 from fluvial.transport.messages import PlainRecord

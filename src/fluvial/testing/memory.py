@@ -11,20 +11,20 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
-from fluvial.alerts.stored import TABLE as ALERTS_TABLE
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
-from fluvial.avro.sql_types import SQL_TABLE
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
 from fluvial.declare.alerts import ALERTS_TOPIC, WITHDRAWN
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import PipelineError, SchemaError
-from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import SCHEMA_DIR, DatumWriter, StaticSchemas, read_datum
+from fluvial.formats.avro.sql_types import SQL_TABLE
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
+from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
+from fluvial.operations.provision.tables import table_spec
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
-from fluvial.provision.tables import table_spec
+from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput

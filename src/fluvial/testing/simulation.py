@@ -18,7 +18,7 @@ from faust.types import TP
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.errors import PublishError
-from fluvial.provision.tables import TableSpec, cql_type
+from fluvial.operations.provision.tables import TableSpec, cql_type
 from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic

@@ -8,9 +8,9 @@ import duckdb
 import numpy as np
 import pyarrow as pa
 
-from fluvial.avro.schema import read_datum
-from fluvial.columnar.arrow import arrow_type
 from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.formats.avro.schema import read_datum
+from fluvial.formats.columnar.arrow import arrow_type
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.views.audit.reference import Row, ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.plan.database import open_database

@@ -8,8 +8,8 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columnar.records import I64, RecordColumns, RowError
 from fluvial.errors import DeadLetterLimitError
+from fluvial.formats.columnar.records import I64, RecordColumns, RowError
 from fluvial.transport.record_batches import all_headers
 
 RECENT_RECORDS = 10_000

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 
 import numpy as np
 
-from fluvial.columnar.records import Mask, RecordColumns
+from fluvial.formats.columnar.records import Mask, RecordColumns
 from fluvial.transport.record_batches import header_values
 
 DELETED_HEADER = "fluvial-deleted"

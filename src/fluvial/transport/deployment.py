@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, Literal
 
-from fluvial.columnar.records import I64, Mask
 from fluvial.errors import TransportError
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.settings import Settings
 from fluvial.transport.control import ControlTopic
 

@@ -17,7 +17,7 @@ from typing import Any, Literal
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.results.layout import EXACT
 from fluvial.transport.admin import KafkaAdmin, partitions_of

@@ -19,7 +19,7 @@ from aiokafka.consumer import fetcher as stock
 from aiokafka.record.memory_records import MemoryRecords
 from aiokafka.structs import ConsumerRecord, TopicPartition
 
-from fluvial.columnar.records import I64, Mask, RecordColumns
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.transport.record_batches import parse, readable, walk
 
 # The most that one system call reads from a broker's connection.

@@ -18,9 +18,9 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 from confluent_kafka import KafkaError, KafkaException
 
-from fluvial.columnar.columns import read_only, spans_from_strings
-from fluvial.columnar.records import I64, Spans
-from fluvial.columnar.strings import compact_strings
+from fluvial.formats.columnar.columns import read_only, spans_from_strings
+from fluvial.formats.columnar.records import I64, Spans
+from fluvial.formats.columnar.strings import compact_strings
 from fluvial.transport.deliveries import DeliveryChunk
 from fluvial.transport.outgoing import BY_KEY, OutgoingRecords
 from fluvial.transport.partitioner import NO_KEY, partition_for

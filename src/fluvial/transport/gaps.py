@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from faust.types import TP
 
 from fluvial.errors import SettingsError, TransportError
-from fluvial.parsing.timestamps import readable_utc
+from fluvial.formats.parsing.timestamps import readable_utc
 from fluvial.settings import KafkaSettings
 from fluvial.transport.reading import LogReader
 

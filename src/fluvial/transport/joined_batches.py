@@ -8,7 +8,7 @@ from math import inf
 
 import numpy as np
 
-from fluvial.columnar.records import I64, U8, Mask, RecordColumns, Spans
+from fluvial.formats.columnar.records import I64, U8, Mask, RecordColumns, Spans
 from fluvial.transport.fetch import FetchedBatch
 
 # Records are rarely more than this many times as large as their compressed batches.

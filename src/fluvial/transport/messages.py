@@ -6,8 +6,8 @@ from typing import NamedTuple
 import numpy as np
 from confluent_kafka import Producer
 
-from fluvial.columnar.records import RecordColumns, Spans
 from fluvial.errors import TransportError
+from fluvial.formats.columnar.records import RecordColumns, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.connection import librdkafka_producer_config
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask, RecordColumns
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns
 
 # Part of the stored format. The bitmap of so many offsets has 128 KiB, so it fits into a record.
 BLOCK_OFFSETS = 1 << 20

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.columnar.columns import repeat_text, spans_from_strings
-from fluvial.columnar.records import I64, Spans
+from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import I64, Spans
 
 # librdkafka's values for "the key decides the partition" and "the current time".
 BY_KEY = -1

@@ -5,8 +5,8 @@ Source: org.apache.kafka.common.utils.Utils.murmur2 and BuiltInPartitioner.parti
 
 import numpy as np
 
-from fluvial.columnar.records import I64, U8, Spans
 from fluvial.compiling import inlined, kernel, non_negative
+from fluvial.formats.columnar.records import I64, U8, Spans
 
 NO_KEY = -1
 

@@ -10,10 +10,10 @@ from typing import Self
 
 import numpy as np
 
-from fluvial.columnar.records import I64, RecordColumns, Spans
 from fluvial.diagnostics import failpoints
 from fluvial.diagnostics.traces import MAX_LINKS, TRACEPARENT, TraceSpan
 from fluvial.errors import PublishError
+from fluvial.formats.columnar.records import I64, RecordColumns, Spans
 from fluvial.settings import KafkaSettings
 from fluvial.transport.deliveries import Delivery as Delivery
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks

@@ -12,9 +12,9 @@ import cramjam
 import google_crc32c
 import numpy as np
 
-from fluvial.columnar.records import I64, U8, Longs, Mask, RecordColumns, Spans
 from fluvial.compiling import allocating, inlined, kernel
 from fluvial.errors import CorruptRecordBatchError
+from fluvial.formats.columnar.records import I64, U8, Longs, Mask, RecordColumns, Spans
 
 HEADER_BYTES = 61
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")

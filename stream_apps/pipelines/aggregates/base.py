@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, ClassVar, NoReturn
 
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, require_type
+from fluvial.formats.parsing.arguments import CheckedArguments, require_type
 
 
 class FieldValue:

@@ -15,19 +15,19 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluvial.alerts.stored import read_alerts
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.columnar.columns import longs, spans_from_strings
-from fluvial.columnar.records import Column, Spans
-from fluvial.columnar.strings import joined
 from fluvial.declare.alerts import ALERT, ALERTS_TOPIC, WITHDRAWN
 from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
-from fluvial.parsing.timestamps import ms_from_datetime, readable_utc
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.formats.columnar.columns import longs, spans_from_strings
+from fluvial.formats.columnar.records import Column, Spans
+from fluvial.formats.columnar.strings import joined
+from fluvial.formats.parsing.timestamps import ms_from_datetime, readable_utc
 from fluvial.plan.graph import Catalog
-from fluvial.query import QueryTable, TimeRange, describe_table, parse_key, plan, read
-from fluvial.query.tables import all_series
+from fluvial.serving.alerts.stored import read_alerts
+from fluvial.serving.query import QueryTable, TimeRange, describe_table, parse_key, plan, read
+from fluvial.serving.query.tables import all_series
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence, ZScore
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import request_records

@@ -11,15 +11,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.alerts.stored import TABLE
-from fluvial.cassandra import close, connect
 from fluvial.declare.alerts import ALERTS_TOPIC, WITHDRAWN
 from fluvial.declare.durations import DAY_MS
-from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
-from fluvial.query import TimeRange, describe_table, key_text, plan, read_batches
-from fluvial.query.plan import MAX_READS
-from fluvial.query.tables import all_series
+from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.serving.alerts.stored import TABLE
+from fluvial.serving.query import TimeRange, describe_table, key_text, plan, read_batches
+from fluvial.serving.query.plan import MAX_READS
+from fluvial.serving.query.tables import all_series
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import close, connect
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import StoredRows

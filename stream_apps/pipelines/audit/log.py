@@ -9,10 +9,12 @@ from uuid import UUID
 
 import numpy as np
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import RegistryUnavailableError, UnknownSchemaError
 from fluvial.diagnostics.progress import ProgressMeter
 from fluvial.errors import AuditError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import RegistryUnavailableError, UnknownSchemaError
+from fluvial.operations.audit.ledger import SideTopicCount
+from fluvial.operations.audit.options import RowSelection, WindowStarts
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import RegistrySettings, Settings
 from fluvial.stream_apps.pipelines.oracle.from_kafka import (
@@ -32,8 +34,6 @@ from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, name
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.transport.groups import GroupPosition
-from fluvial.verify.audit.ledger import SideTopicCount
-from fluvial.verify.audit.options import RowSelection, WindowStarts
 
 PartitionId = tuple[str, int]
 

@@ -2,9 +2,9 @@
 
 from dataclasses import dataclass
 
+from fluvial.operations.audit.ledger import read_ledger
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.verify.audit.ledger import read_ledger
 
 
 @dataclass(frozen=True, slots=True)

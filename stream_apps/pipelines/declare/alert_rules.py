@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from fluvial.declare.durations import HOUR_MS, Duration, convert_durations
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, invalid_argument, require_type
+from fluvial.formats.parsing.arguments import CheckedArguments, invalid_argument, require_type
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9_.-]{0,63}")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal, Protocol
 
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments
+from fluvial.formats.parsing.arguments import CheckedArguments
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 from fluvial.declare.durations import DAY_MS, Duration, convert_durations, format_duration
 from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments
+from fluvial.formats.parsing.arguments import CheckedArguments
 
 JOIN_SUFFIX = ".join"
 RIGHT_PREFIX = "right_"

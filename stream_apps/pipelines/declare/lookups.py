@@ -7,7 +7,7 @@ from typing import Literal, get_args
 
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, invalid_argument
+from fluvial.formats.parsing.arguments import CheckedArguments, invalid_argument
 from fluvial.stream_apps.pipelines.declare.functions import FIELD_NAME
 
 LookupType = Literal["string", "long", "double", "boolean"]

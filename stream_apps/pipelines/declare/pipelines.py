@@ -13,7 +13,7 @@ from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, co
 from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
 from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments, as_tuple_of, invalid_argument, require_type
+from fluvial.formats.parsing.arguments import CheckedArguments, as_tuple_of, invalid_argument, require_type
 from fluvial.stream_apps.pipelines.aggregates import Aggregate, OrderedAggregate, Top
 from fluvial.stream_apps.pipelines.aggregates.base import SketchAggregate
 from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates, expand_short_form

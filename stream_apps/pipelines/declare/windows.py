@@ -20,7 +20,7 @@ from fluvial.declare.durations import (
     format_timedelta,
 )
 from fluvial.errors import PipelineError
-from fluvial.parsing.arguments import CheckedArguments
+from fluvial.formats.parsing.arguments import CheckedArguments
 
 Times = TypeVar("Times", int, I64)
 

@@ -6,8 +6,8 @@ Marks only decide when a row is published, never its values, so no checkpoint ha
 
 import numpy as np
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.pipelines.engine.layout import grown
 
 _MARK = np.dtype([("published_revision", "<i8"), ("dirty_since", "<f8")])

@@ -11,10 +11,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.columnar.hashing import CACHED_KEYS, mix
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel, non_negative, prefetch
+from fluvial.formats.columnar.hashing import CACHED_KEYS, mix
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.pipelines.engine.clock import append
 from fluvial.stream_apps.pipelines.engine.grid import end_of, last_start
 from fluvial.stream_apps.pipelines.engine.layout import (

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.records import I64, Spans
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.records import I64, Spans
 from fluvial.stream_apps.pipelines.engine.layout import grown, no_places
 
 

@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.hashing import CACHED_KEYS, mix
-from fluvial.columnar.record_arrays import Table, as_records, as_words
-from fluvial.columnar.records import I64, Column, take
 from fluvial.compiling import inlined, kernel, non_negative, prefetch
+from fluvial.formats.columnar.hashing import CACHED_KEYS, mix
+from fluvial.formats.columnar.record_arrays import Table, as_records, as_words
+from fluvial.formats.columnar.records import I64, Column, take
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED
 from fluvial.stream_apps.pipelines.engine.accumulators.base import Extent

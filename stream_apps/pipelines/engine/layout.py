@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, U8
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, U8
 
 # Earlier than any event: the time of a key or partition without events.
 NO_TIME = -(1 << 62)

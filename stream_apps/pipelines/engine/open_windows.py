@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Column
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Column
 from fluvial.stream_apps.checkpoints.snapshots import (
     SnapshotBuffer,
     State,

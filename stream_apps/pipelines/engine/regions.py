@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.hashing import mix
-from fluvial.columnar.record_arrays import Table, as_records, mapped
-from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel, load_word, prefetch, store_word
+from fluvial.formats.columnar.hashing import mix
+from fluvial.formats.columnar.record_arrays import Table, as_records, mapped
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import Blocks, SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.pipelines.engine.layout import (
     ENTRY,

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import repeat_text
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.columns import repeat_text
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of, field_names, part_of, with_prefix
 from fluvial.stream_apps.pipelines.aggregates import Distinct, Quantile
 from fluvial.stream_apps.pipelines.engine.accumulators import Accumulators

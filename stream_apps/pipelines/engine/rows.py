@@ -6,9 +6,9 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columnar.columns import concat_columns
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Column, take
+from fluvial.formats.columnar.columns import concat_columns
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Column, take
 
 
 @dataclass(frozen=True, slots=True)

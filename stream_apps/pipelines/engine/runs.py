@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.records import I64
 
 
 def run_bounds(keys: I64, key_count: int) -> I64:

@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table, as_words
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.record_arrays import Table, as_words
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, arrays_of, load_table, store_table
 from fluvial.stream_apps.pipelines.declare.pipelines import UPSTREAM_IDENTITY
 from fluvial.stream_apps.pipelines.engine.accumulators.base import Extent, Inputs

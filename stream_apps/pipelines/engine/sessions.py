@@ -12,10 +12,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.columnar.hashing import mix
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
 from fluvial.compiling import inlined, internal, kernel
+from fluvial.formats.columnar.hashing import mix
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.pipelines.engine.clock import append
 from fluvial.stream_apps.pipelines.engine.layout import (
     ADD,

@@ -12,8 +12,8 @@ With ``identity_ms``, a full region first drops the identities that are no longe
 
 import numpy as np
 
-from fluvial.columnar.hashing import mix
 from fluvial.compiling import inlined, internal, kernel, leading_zeros, load_word, prefetch, store_word
+from fluvial.formats.columnar.hashing import mix
 from fluvial.stream_apps.pipelines.engine.layout import FOREVER, NO_TIME, SMALLEST_CLASS, TAG_BITS
 from fluvial.stream_apps.pipelines.engine.regions import PLACE_BYTES, allocate, copy_region, free_region
 

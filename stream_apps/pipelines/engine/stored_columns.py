@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
-from fluvial.columnar.strings import compact_strings
+from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
+from fluvial.formats.columnar.strings import compact_strings
 from fluvial.stream_apps.checkpoints.snapshots import part_of, with_prefix
 
 _KINDS: Mapping[str, type[Column]] = {kind.__name__: kind for kind in (Spans, Doubles, Longs, StringLists, DoubleLists)}

@@ -11,9 +11,9 @@ kernel of its own, so no combination of aggregates has to be compiled.
 
 from dataclasses import dataclass
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
 from fluvial.compiling import inlined
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.pipelines.engine.layout import CLOSE, EMIT
 
 

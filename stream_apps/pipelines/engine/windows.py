@@ -11,10 +11,10 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.hashing import Interner, hash_spans
-from fluvial.columnar.keys import key_spans, parse_integers
-from fluvial.columnar.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spans, is_null
 from fluvial.errors import PipelineError
+from fluvial.formats.columnar.hashing import Interner, hash_spans
+from fluvial.formats.columnar.keys import key_spans, parse_integers
+from fluvial.formats.columnar.records import I64, Column, Doubles, EventColumns, Longs, Mask, Spans, is_null
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, arrays_of, load_table, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, StageBatch
 from fluvial.stream_apps.operators.flush import Destination, Flush, FlushReason

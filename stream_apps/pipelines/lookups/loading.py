@@ -7,7 +7,7 @@ process that runs it records the current position, and the first record of each 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from fluvial.avro.schema import SchemaSource
+from fluvial.formats.avro.schema import SchemaSource
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.pipelines.declare.lookups import starts_topic
 from fluvial.stream_apps.pipelines.lookups.log import LookupLog

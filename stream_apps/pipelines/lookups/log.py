@@ -9,11 +9,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import RegistryUnavailableError, SchemaSource
-from fluvial.columnar.columns import concat_columns
-from fluvial.columnar.records import I64, Column, RecordColumns, take_columns
 from fluvial.errors import ProvisioningError, TransportError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import RegistryUnavailableError, SchemaSource
+from fluvial.formats.columnar.columns import concat_columns
+from fluvial.formats.columnar.records import I64, Column, RecordColumns, take_columns
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable

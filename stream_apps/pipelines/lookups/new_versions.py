@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import Column, Spans
-from fluvial.parsing.timestamps import iso
+from fluvial.formats.columnar.records import Column, Spans
+from fluvial.formats.parsing.timestamps import iso
 from fluvial.producers.convert.privacy import PrivacyRules
 from fluvial.producers.convert.times import TimeRules
 from fluvial.producers.convert.values import convert_column

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 import numpy as np
 import pyarrow as pa
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.columnar.arrow_columns import spans_from_arrow
-from fluvial.columnar.columns import doubles, longs
-from fluvial.columnar.records import Column
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.formats.columnar.columns import doubles, longs
+from fluvial.formats.columnar.records import Column
 from fluvial.producers.lookup_versions import new_record_keys
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup

@@ -6,9 +6,9 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.avro.registry import Registry
-from fluvial.columnar.arrow_columns import column_to_arrow
-from fluvial.columnar.records import Column, Mask
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.arrow_columns import column_to_arrow
+from fluvial.formats.columnar.records import Column, Mask
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.lookups import DELETED, STORED_AT, VALID_FROM, VALID_TO, Lookup

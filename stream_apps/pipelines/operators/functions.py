@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import concat_spans, spans_from_strings
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.errors import PipelineError
+from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans, take
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.pipelines.declare.functions import EventFunction
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import filter_unmatched, with_lookup_fields

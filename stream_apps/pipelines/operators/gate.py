@@ -13,9 +13,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import concat_columns, values_of
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import I64, Column, Mask, take
+from fluvial.formats.columnar.columns import concat_columns, values_of
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import I64, Column, Mask, take
 from fluvial.stream_apps.pipelines.engine.stored_columns import compact, restore_columns, store_columns
 from fluvial.stream_apps.pipelines.repair.ranges import combine, hash_keys
 from fluvial.transport.deployment import Horizon

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.records import I64, U8, Doubles, EventColumns, RecordColumns, RowError, is_null
 from fluvial.compiling import kernel
+from fluvial.formats.columnar.records import I64, U8, Doubles, EventColumns, RecordColumns, RowError, is_null
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, PARTITION_TICK, StageBatch, take_batch
 from fluvial.stream_apps.pipelines.operators.functions import apply_functions

@@ -8,6 +8,7 @@ from hashlib import blake2b
 from heapq import heappush, heapreplace
 from typing import Any
 
+from fluvial.operations.audit.options import WindowStarts
 from fluvial.stream_apps.pipelines.declare.windows import Session, Window
 from fluvial.stream_apps.pipelines.oracle.aggregates import add_readings
 from fluvial.stream_apps.pipelines.oracle.oracle import Instant, Key, OpenWindow, Oracle, Record, Row, is_preview
@@ -15,7 +16,6 @@ from fluvial.stream_apps.pipelines.oracle.repaired import RepairedRows
 from fluvial.stream_apps.pipelines.oracle.series import Event, Series
 from fluvial.stream_apps.pipelines.oracle.windows import covering
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.verify.audit.options import WindowStarts
 
 Values = tuple[Any, ...]
 # Offset, event time, event, identity.

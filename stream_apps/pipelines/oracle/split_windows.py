@@ -4,11 +4,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 
+from fluvial.operations.audit.options import WindowStarts
 from fluvial.stream_apps.pipelines.declare.windows import Session
 from fluvial.stream_apps.pipelines.oracle.oracle import Row
 from fluvial.stream_apps.pipelines.oracle.recompute import Member, Recompute, Values
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.verify.audit.options import WindowStarts
 
 # The source partition of rows that combine all partitions.
 ALL_PARTITIONS = -1

@@ -2,8 +2,8 @@
 
 from typing import Any
 
-from fluvial.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.stream_apps.pipelines.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH, Join
 from fluvial.stream_apps.pipelines.plan.planned import PlannedJoin
 from fluvial.stream_apps.pipelines.plan.row_schemas import optional_field, origin_fields

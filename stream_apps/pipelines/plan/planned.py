@@ -10,7 +10,7 @@ from typing import Any, Self
 from fluvial.declare.defaults import NO_EFFECT_ON_STATE
 from fluvial.declare.durations import DAY_MS, format_duration
 from fluvial.declare.topics import REPARTITION_SUFFIX, Topic
-from fluvial.parsing.arguments import invalid_argument
+from fluvial.formats.parsing.arguments import invalid_argument
 from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates
 from fluvial.stream_apps.pipelines.declare.functions import EventFunction
 from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX

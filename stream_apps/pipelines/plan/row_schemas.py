@@ -3,7 +3,8 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.avro.fields import (
+from fluvial.errors import PipelineError, SchemaError
+from fluvial.formats.avro.fields import (
     FieldKind,
     RecordSchema,
     copy_field,
@@ -12,7 +13,6 @@ from fluvial.avro.fields import (
     readable_fields,
     without_null,
 )
-from fluvial.errors import PipelineError, SchemaError
 from fluvial.stream_apps.pipelines.aggregates.base import FieldType
 from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates, state_column
 from fluvial.stream_apps.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup

@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import I64, RecordColumns, before_offset
-from fluvial.log.sources import LogSource
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import I64, RecordColumns, before_offset
 from fluvial.sinks.rows import result_timestamps
+from fluvial.storage.log.sources import LogSource
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.repair.ranges import combine, find, hash_keys
 from fluvial.transport.erased import select_records

@@ -8,16 +8,16 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.alerts.stored import TABLE as ALERTS_TABLE
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.fields import RecordSchema
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import Column
-from fluvial.correct.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows, numbers
 from fluvial.declare.alerts import WITHDRAWN
-from fluvial.log.versions import MAX_OFFSET
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.fields import RecordSchema
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import Column
+from fluvial.operations.rebuild.stored_rows import ALL_TIMES, LATEST_MS, StoredRows, numbers
 from fluvial.plan.plans import TopicPlan
+from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.settings import Settings
+from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.encoding import encode_deletions
 from fluvial.stream_apps.pipelines.alerts.check import publish_alerts
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import request_records

@@ -3,8 +3,8 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from fluvial.log.replays import DONE, PARTIAL, ReplayRecord
-from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.storage.log.replays import DONE, PARTIAL, ReplayRecord
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.replay.ranges import Lateness
 

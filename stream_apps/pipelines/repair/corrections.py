@@ -5,11 +5,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, values_of
-from fluvial.columnar.keys import record_keys
-from fluvial.columnar.records import I64, Column, Mask, take
-from fluvial.log.versions import version_of
+from fluvial.formats.columnar.columns import longs, values_of
+from fluvial.formats.columnar.keys import record_keys
+from fluvial.formats.columnar.records import I64, Column, Mask, take
 from fluvial.plan.plans import TopicPlan
+from fluvial.storage.log.versions import version_of
 from fluvial.stream_apps.encoding import (
     EncodedColumns,
     EncodedRecords,

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.engine.layout import fields

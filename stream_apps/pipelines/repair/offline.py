@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 
-from fluvial.columnar.records import RecordColumns, before_offset
+from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.stream_apps.pipelines.repair.protocol import Correction, EventCorrection, Outcome
 from fluvial.stream_apps.pipelines.repair.slices import Offsets, Read, Requests, Surroundings, resume
 from fluvial.stream_apps.stage import PartitionStage

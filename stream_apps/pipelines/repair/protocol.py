@@ -16,8 +16,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Protocol
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import Column
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import Column
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.aggregates.named import state_column
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey

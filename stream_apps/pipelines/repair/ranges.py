@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.hashing import hash_spans
-from fluvial.columnar.records import I64, Mask, Spans
 from fluvial.compiling import kernel, non_negative
+from fluvial.formats.columnar.hashing import hash_spans
+from fluvial.formats.columnar.records import I64, Mask, Spans
 
 # Beyond every event time, in both directions, and exact as a double.
 ENDLESS = 1 << 52

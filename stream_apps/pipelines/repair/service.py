@@ -8,11 +8,11 @@ from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import before_offset
 from fluvial.diagnostics import failpoints
 from fluvial.errors import FluvialError, PublishError
-from fluvial.parsing.timestamps import readable_utc
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import before_offset
+from fluvial.formats.parsing.timestamps import readable_utc
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.repair.corrections import CorrectionEncoder, Encoded
 from fluvial.stream_apps.pipelines.repair.protocol import Correction, Job, Outcome

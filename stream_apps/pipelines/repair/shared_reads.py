@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.pipelines.repair.protocol import Outcome
 from fluvial.stream_apps.pipelines.repair.slices import Offsets, Read, Requests, Seek, resume
 from fluvial.transport.erased import select_records

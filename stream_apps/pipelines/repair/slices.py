@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Mask, RecordColumns
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns
 from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.pipelines.repair.index import BLANK, TimeIndex, slices_of
 from fluvial.stream_apps.pipelines.repair.ranges import ENDLESS, TimeRanges, find

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import I64, Longs, Mask
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import I64, Longs, Mask
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.pipelines.engine.layout import fields
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey

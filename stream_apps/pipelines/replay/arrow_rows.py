@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.arrow_columns import column_to_arrow, spans_from_arrow
-from fluvial.columnar.columns import double_lists, doubles, longs, string_lists
-from fluvial.columnar.records import Column
+from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow
+from fluvial.formats.columnar.columns import double_lists, doubles, longs, string_lists
+from fluvial.formats.columnar.records import Column
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 

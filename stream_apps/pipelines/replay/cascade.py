@@ -4,10 +4,10 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema
-from fluvial.columnar.records import Column
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema
+from fluvial.formats.columnar.records import Column
 from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings

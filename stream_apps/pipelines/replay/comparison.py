@@ -8,8 +8,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.records import I64
-from fluvial.query import QueryTable
+from fluvial.formats.columnar.records import I64
+from fluvial.serving.query import QueryTable
 
 PROVENANCE = ("generation", "source_partition", "source_offset")
 

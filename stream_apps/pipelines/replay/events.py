@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.columnar.records import RecordColumns, RowError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Enrichment

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from fluvial.avro.schema import SchemaSource
+from fluvial.formats.avro.schema import SchemaSource
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.pipelines.lookups.loading import load_lookups
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Enrichment, mark_record

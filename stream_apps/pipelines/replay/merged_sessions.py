@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import Mask
-from fluvial.query import QueryTable
+from fluvial.formats.columnar.records import Mask
+from fluvial.serving.query import QueryTable
 
 
 def is_merged(table: QueryTable, rows: pa.Table, sessions: pa.Table) -> Mask:

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
-from fluvial.columnar.records import RecordColumns, before_offset
+from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.stream_apps.pipelines.replay.drivers.base import Driver
 from fluvial.stream_apps.pipelines.replay.events import PartitionReader
 from fluvial.stream_apps.pipelines.replay.plan import ReplayPlan

@@ -9,12 +9,12 @@ from fluvial import __version__
 from fluvial.compiling.kernel_cache import kernel_digest, kernel_sources
 from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
-from fluvial.log.replays import ReplayError
-from fluvial.log.sources import LogExtent
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan, plan_topics
 from fluvial.settings import Settings
+from fluvial.storage.log.replays import ReplayError
+from fluvial.storage.log.sources import LogExtent
 from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.replay.ranges import Lateness, WindowRange, event_times, overlapping_windows

@@ -6,15 +6,15 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import I64
 from fluvial.diagnostics.progress import ReportProgress, no_report
-from fluvial.log.replays import DONE, READING, ReplayError, ReplayRecord, ReplayRecords
-from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import I64
+from fluvial.formats.parsing.timestamps import datetime_from_ms
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
+from fluvial.storage.log.replays import DONE, READING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.stream_apps.pipelines.operators.windows.operator import exported_states
 from fluvial.stream_apps.pipelines.plan.steps import reader_of
 from fluvial.stream_apps.pipelines.repair.protocol import Correction

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.pipelines.engine import layout as k
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 

@@ -2,9 +2,9 @@
 
 from typing import cast
 
-from fluvial.log.replays import READING, WRITING, ReplayError, ReplayRecord, ReplayRecords
-from fluvial.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
 from fluvial.plan.plans import TopicPlan
+from fluvial.storage.log.replays import READING, WRITING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.replay.plan import ReplayPlan, fingerprint
 from fluvial.stream_apps.pipelines.replay.ranges import Lateness, WindowRange

@@ -10,17 +10,17 @@ from contextlib import AsyncExitStack, closing
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import close, connect
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress, format_duration, no_report
-from fluvial.log.erased import erased_for
-from fluvial.log.replays import DONE, PARTIAL, REFUSED, ReplayError, ReplayRecord, ReplayRecords
-from fluvial.log.sources import ArchiveSource, LogSource, TopicSource
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
 from fluvial.paths import local_path, object_url
 from fluvial.plan.graph import Catalog
-from fluvial.query import QueryTable, describe_table
+from fluvial.serving.query import QueryTable, describe_table
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import close, connect
+from fluvial.storage.log.erased import erased_for
+from fluvial.storage.log.replays import DONE, PARTIAL, REFUSED, ReplayError, ReplayRecord, ReplayRecords
+from fluvial.storage.log.sources import ArchiveSource, LogSource, TopicSource
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Enrichment
 from fluvial.stream_apps.pipelines.replay.cascade import Cascade, new_encoder
 from fluvial.stream_apps.pipelines.replay.drivers.task import ReplayCounts

@@ -6,13 +6,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.cassandra import connected
-from fluvial.columnar.records import I64
-from fluvial.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords
-from fluvial.parsing.timestamps import EARLIEST, ms_from_datetime
-from fluvial.query import QueryTable, describe_table
-from fluvial.query.plan import limited
+from fluvial.formats.columnar.records import I64
+from fluvial.formats.parsing.timestamps import EARLIEST, ms_from_datetime
+from fluvial.serving.query import QueryTable, describe_table
+from fluvial.serving.query.plan import limited
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
+from fluvial.storage.log.replays import DONE, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.stream_apps.pipelines.replay.comparison import PROVENANCE, RowDifferences, compare_rows, primary_key
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 from fluvial.stream_apps.pipelines.replay.side_tables import side_name, table_exists

@@ -9,16 +9,16 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.cassandra import connected
-from fluvial.cassandra.names import protect_name
-from fluvial.columnar.records import Column
-from fluvial.log.replays import ReplayError
-from fluvial.provision.tables import DDL_SECONDS
-from fluvial.query import QueryTable
+from fluvial.formats.columnar.records import Column
+from fluvial.operations.provision.tables import DDL_SECONDS
+from fluvial.serving.query import QueryTable
 from fluvial.settings import Settings
 from fluvial.sinks.rows import row_batches, writable_rows
 from fluvial.sinks.tables import prepare_insert, replica_owner, result_target
 from fluvial.sinks.writer import CassandraWriter
+from fluvial.storage.cassandra import connected
+from fluvial.storage.cassandra.names import protect_name
+from fluvial.storage.log.replays import ReplayError
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.repair.protocol import Correction
 

@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.arrow_columns import spans_from_arrow
-from fluvial.columnar.columns import repeat_text
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.records import I64, Column, Spans
-from fluvial.columnar.strings import joined
-from fluvial.log.replays import ReplayError
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.formats.columnar.columns import repeat_text
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.records import I64, Column, Spans
+from fluvial.formats.columnar.strings import joined
+from fluvial.storage.log.replays import ReplayError
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.replay.drivers.task import ReplayCounts, ReplayedRows
 

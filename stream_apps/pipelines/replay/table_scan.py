@@ -9,14 +9,14 @@ from typing import Any
 import pyarrow as pa
 from cassandra import ReadFailure
 
-from fluvial.cassandra import DRIVER_ERRORS, max_in_values
-from fluvial.columnar.arrow import arrow_array
-from fluvial.parsing.timestamps import datetime_from_ms
-from fluvial.query import QueryError, QueryTable
-from fluvial.query.cells import RawPage, decoded
-from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
-from fluvial.query.tables import TOMBSTONES_HINT
+from fluvial.formats.columnar.arrow import arrow_array
+from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.serving.query import QueryError, QueryTable
+from fluvial.serving.query.cells import RawPage, decoded
+from fluvial.serving.query.key_ranges import KeyRange
+from fluvial.serving.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
+from fluvial.serving.query.tables import TOMBSTONES_HINT
+from fluvial.storage.cassandra import DRIVER_ERRORS, max_in_values
 from fluvial.stream_apps.pipelines.replay.arrow_rows import plain_table
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
 

@@ -9,13 +9,13 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.records import I64, Column, Longs, Mask, take_columns
 from fluvial.declare.durations import DAY_MS
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
-from fluvial.log.replays import WRITING, ReplayError, ReplayRecord, ReplayRecords
-from fluvial.parsing.timestamps import iso_from_ms
-from fluvial.query import QueryTable
+from fluvial.formats.columnar.records import I64, Column, Longs, Mask, take_columns
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.serving.query import QueryTable
 from fluvial.settings import Settings
+from fluvial.storage.log.replays import WRITING, ReplayError, ReplayRecord, ReplayRecords
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.repair.protocol import Correction, without_states
 from fluvial.stream_apps.pipelines.replay.arrow_rows import deletion_columns, result_table

@@ -16,15 +16,17 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connected
 from fluvial.diagnostics.progress import ProgressStep, ReportProgress
-from fluvial.log.bounds import read_logs
-from fluvial.log.sources import TopicSource
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.audit.ledger import has_published
+from fluvial.operations.audit.options import RowAuditOptions
 from fluvial.plan.graph import Catalog
-from fluvial.query.tables import stored_layouts
+from fluvial.serving.query.tables import stored_layouts
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
+from fluvial.storage.log.bounds import read_logs
+from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
@@ -38,8 +40,6 @@ from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.deployment import APPLY_HINT, read_deployment
 from fluvial.transport.erased import read_marked_fields
 from fluvial.transport.groups import GroupProgress, Patience
-from fluvial.verify.audit.ledger import has_published
-from fluvial.verify.audit.options import RowAuditOptions
 
 POLL_SECONDS = 0.5
 UNSETTLED = "changed during the audit"

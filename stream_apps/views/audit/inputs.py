@@ -5,13 +5,13 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.columnar.records import before_offset
 from fluvial.diagnostics.progress import ProgressMeter, ReportProgress
-from fluvial.log.bounds import Log, read_logs
-from fluvial.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.columnar.records import before_offset
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
+from fluvial.storage.log.bounds import Log, read_logs
+from fluvial.storage.log.sources import ArchiveSource, LogSource, TopicSource, archived_ranges
 from fluvial.stream_apps.checkpoints.format import Manifest
 from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.operators.batch import EVENT

@@ -19,19 +19,19 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.archive.cells import RECORD, from_arrow
-from fluvial.archive.erasing import erase_from_file
-from fluvial.archive.locations import storage_at
-from fluvial.archive.reader import RECORDS, Place, archived_partitions, open_file
-from fluvial.archive.rewriting import locked_files, row_groups
-from fluvial.archive.storage import ArchiveFile
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import SchemaSource
-from fluvial.columnar.arrow import spans_to_binary
-from fluvial.columnar.records import Mask, RecordColumns
 from fluvial.errors import FluvialError
-from fluvial.log.sources import TopicSource
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import SchemaSource
+from fluvial.formats.columnar.arrow import spans_to_binary
+from fluvial.formats.columnar.records import Mask, RecordColumns
 from fluvial.settings import KafkaSettings
+from fluvial.storage.archive.cells import RECORD, from_arrow
+from fluvial.storage.archive.erasing import erase_from_file
+from fluvial.storage.archive.locations import storage_at
+from fluvial.storage.archive.reader import RECORDS, Place, archived_partitions, open_file
+from fluvial.storage.archive.rewriting import locked_files, row_groups
+from fluvial.storage.archive.storage import ArchiveFile
+from fluvial.storage.log.sources import TopicSource
 from fluvial.stream_apps.views.plan.results import view_schema
 from fluvial.stream_apps.views.results.layout import DELETED, ROW_ID, VERSION_FIELDS, ViewLayout
 from fluvial.transport.deletions import is_deletion

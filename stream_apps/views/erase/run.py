@@ -13,23 +13,24 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.alerts.stored import TABLE as ALERTS_TABLE
-from fluvial.archive.reader import Place
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import cassandra_errors, connected
-from fluvial.columnar.records import I64
-from fluvial.correct.erase.archives import has_gap, read_content
-from fluvial.correct.erase.remaining import UNTIL_DELETED, Found, Remaining, remaining_in_topics
-from fluvial.correct.erase.tables import read_alert_states
-from fluvial.correct.erase.topics import RecordMatcher, Subject
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
-from fluvial.log.sources import TopicSource, log_extent
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.records import I64
+from fluvial.operations.erase.archives import has_gap, read_content
+from fluvial.operations.erase.remaining import UNTIL_DELETED, Found, Remaining, remaining_in_topics
+from fluvial.operations.erase.tables import read_alert_states
+from fluvial.operations.erase.topics import RecordMatcher, Subject
+from fluvial.operations.stores.marks import has_marks_table, read_marks
 from fluvial.plan.graph import Catalog
-from fluvial.query import parse_key
-from fluvial.query.tables import stored_layouts
+from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
+from fluvial.serving.query import parse_key
+from fluvial.serving.query.tables import stored_layouts
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
+from fluvial.storage.archive.reader import Place
+from fluvial.storage.cassandra import cassandra_errors, connected
+from fluvial.storage.log.sources import TopicSource, log_extent
 from fluvial.stream_apps.views.erase.columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.tables import SubjectView
@@ -40,7 +41,6 @@ from fluvial.transport.erased import MarkedViews
 from fluvial.transport.groups import GroupProgress
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.publisher import Publisher
-from fluvial.verify.stores.marks import has_marks_table, read_marks
 
 # Kafka never compacts the newest file of a partition, and only a write begins another.
 UNTIL_CHECKPOINTS = "Kafka compacts them, after the first write to their partition that is a day or more from now"

@@ -11,13 +11,13 @@ import numpy as np
 import pyarrow as pa
 from cassandra.concurrent import execute_concurrent_with_args
 
-from fluvial.cassandra.names import protect_name
-from fluvial.correct.erase.tables import CONCURRENCY, DAY_MS
-from fluvial.correct.erase.topics import Subject, arrow_has_id
-from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.query import key_text, parse_key
-from fluvial.query.tables import all_series, catalogues_of
+from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.operations.erase.tables import CONCURRENCY, DAY_MS
+from fluvial.operations.erase.topics import Subject, arrow_has_id
+from fluvial.serving.query import key_text, parse_key
+from fluvial.serving.query.tables import all_series, catalogues_of
 from fluvial.sinks.series_catalogue import delete_series
+from fluvial.storage.cassandra.names import protect_name
 from fluvial.stream_apps.views.read.versions import VERSION, scan_versions
 from fluvial.stream_apps.views.results.layout import ViewLayout
 

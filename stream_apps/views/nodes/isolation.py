@@ -15,7 +15,7 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.memory_meter import LimitExceededError, Limits
 from fluvial.stream_apps.views.plan.nodes import IDENTITY, POSITION, Join, Recompute
 from fluvial.stream_apps.views.storage.changes import Failure, numbers_of, take_rows

@@ -6,7 +6,7 @@ from dataclasses import replace
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.memory_meter import DEFAULT_LIMITS, LimitExceededError, Limits
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN, Map, Node, Scan, columns_in
 from fluvial.stream_apps.views.storage.changes import (

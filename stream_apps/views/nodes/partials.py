@@ -3,7 +3,7 @@
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import Partial
 from fluvial.stream_apps.views.storage.hashing import as_array
 

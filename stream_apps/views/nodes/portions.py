@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.storage.changes import starts_of
 from fluvial.stream_apps.views.storage.regions import NO_REGIONS, Regions
 from fluvial.stream_apps.views.storage.store import Store

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import Mask
+from fluvial.formats.columnar.records import Mask
 from fluvial.stream_apps.views.nodes.portions import count_portion_rows
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in

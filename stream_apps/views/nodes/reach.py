@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, UNLIMITED, Access, Reach, is_time
 from fluvial.stream_apps.views.storage.changes import keys_of
 from fluvial.stream_apps.views.storage.hashing import LAST

@@ -8,7 +8,7 @@ from typing import Any, NoReturn
 
 import duckdb
 
-from fluvial.parsing.duckdb_json import parse_duckdb_json
+from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.declare.habits import NAME_HABITS, QUERY_HABITS, match_habit
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting

@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import NoReturn
 
-from fluvial.avro.schema import load_schema
 from fluvial.declare.topics import SHIPPED_TOPICS
+from fluvial.formats.avro.schema import load_schema
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

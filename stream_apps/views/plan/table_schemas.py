@@ -3,8 +3,10 @@
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.avro.schema import ColumnSpec, column_layout, parse_type
-from fluvial.avro.sql_types import (
+from fluvial.declare.topics import Topic
+from fluvial.errors import SchemaError
+from fluvial.formats.avro.schema import ColumnSpec, column_layout, parse_type
+from fluvial.formats.avro.sql_types import (
     MICROS,
     ORIGIN_TYPES,
     RECORD_TIME,
@@ -16,8 +18,6 @@ from fluvial.avro.sql_types import (
     SqlType,
     parse_sql_type,
 )
-from fluvial.declare.topics import Topic
-from fluvial.errors import SchemaError
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 
 NAMESPACE = "fluvial.tables"
@@ -37,7 +37,7 @@ _PER_SECOND = {"millis": 1_000, "micros": 1_000_000, "nanos": 1_000_000_000}
 
 
 def table_schema(table: SqlTable) -> dict[str, Any]:
-    """Return the Avro schema of a table's records, with its `fluvial.avro.tables.TableRules`.
+    """Return the Avro schema of a table's records, with its `fluvial.formats.avro.tables.TableRules`.
 
     Raises:
         PipelineError: a table cannot have the type of a column.

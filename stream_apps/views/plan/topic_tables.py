@@ -2,9 +2,9 @@
 
 import re
 
-from fluvial.avro.fields import RecordSchema
-from fluvial.avro.sql_types import TIMESTAMPTZ
 from fluvial.declare.topics import Topic
+from fluvial.formats.avro.fields import RecordSchema
+from fluvial.formats.avro.sql_types import TIMESTAMPTZ
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import schema_columns
 

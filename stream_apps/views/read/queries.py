@@ -12,13 +12,13 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from fluvial.parsing.timestamps import ms_from_datetime
-from fluvial.query.cells import RawPage, decoded, time_bound
-from fluvial.query.key_ranges import KeyRange
-from fluvial.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, Page
-from fluvial.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
-from fluvial.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
-from fluvial.query.tables import find_seen_hours
+from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.serving.query.cells import RawPage, decoded, time_bound
+from fluvial.serving.query.key_ranges import KeyRange
+from fluvial.serving.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, Page
+from fluvial.serving.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
+from fluvial.serving.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
+from fluvial.serving.query.tables import find_seen_hours
 from fluvial.stream_apps.views.results.layout import EXACT, FIRST_MS, LAST_MS, NULL_KEY, PARTITION, ROW_ID
 from fluvial.stream_apps.views.results.values import key_cells, read_values
 

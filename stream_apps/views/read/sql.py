@@ -5,16 +5,16 @@ from dataclasses import replace
 
 import pyarrow as pa
 
-from fluvial.columnar.arrow import arrow_type
-from fluvial.query import QueryTable
-from fluvial.query.plan import MAX_READS
-from fluvial.sql.archives import ArchivedTopic, NewestGenerationScan
-from fluvial.sql.conditions import ALWAYS, Alternative, Condition, KeyTest, any_of, listed_keys
-from fluvial.sql.demands import Demand
-from fluvial.sql.results import ResultScan, ResultTable
-from fluvial.sql.series import has_prefix
-from fluvial.sql.sources import Advance, Permissions, Scan, Source
-from fluvial.sql.store import Store
+from fluvial.formats.columnar.arrow import arrow_type
+from fluvial.serving.query import QueryTable
+from fluvial.serving.query.plan import MAX_READS
+from fluvial.serving.sql.archives import ArchivedTopic, NewestGenerationScan
+from fluvial.serving.sql.conditions import ALWAYS, Alternative, Condition, KeyTest, any_of, listed_keys
+from fluvial.serving.sql.demands import Demand
+from fluvial.serving.sql.results import ResultScan, ResultTable
+from fluvial.serving.sql.series import has_prefix
+from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
+from fluvial.serving.sql.store import Store
 from fluvial.stream_apps.views.results.layout import DELETED, EXACT, GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
 from fluvial.stream_apps.views.results.rows import store_keys
 from fluvial.stream_apps.views.results.values import read_values
@@ -72,7 +72,7 @@ class ArchivedView(Source):
 
     def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
         """List the files."""
-        from fluvial.archive.events import column_name  # loads the decoder
+        from fluvial.storage.archive.events import column_name  # loads the decoder
 
         layout = self._stored.layout
         names = self._stored.columns_for(demand, permissions)

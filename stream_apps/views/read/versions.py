@@ -5,11 +5,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from fluvial.cassandra import DRIVER_ERRORS
-from fluvial.query.cells import decoded
-from fluvial.query.key_ranges import KeyRange
-from fluvial.query.table_reader import CqlSelect, KeyRangeReader
-from fluvial.query.tables import describe_view, no_answer
+from fluvial.serving.query.cells import decoded
+from fluvial.serving.query.key_ranges import KeyRange
+from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
+from fluvial.serving.query.tables import describe_view, no_answer
+from fluvial.storage.cassandra import DRIVER_ERRORS
 from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout
 
 VERSION = "fluvial_version"

@@ -6,12 +6,12 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.alerts.stored import TABLE
-from fluvial.correct.rebuild.stored_rows import StoredRows
 from fluvial.declare.alerts import WITHDRAWN
-from fluvial.log.versions import MAX_OFFSET
+from fluvial.operations.rebuild.stored_rows import StoredRows
 from fluvial.plan.plans import TopicPlan
+from fluvial.serving.alerts.stored import TABLE
 from fluvial.settings import KafkaSettings
+from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps.views.alerts import Alert
 from fluvial.stream_apps.views.marks import AlertMark
 from fluvial.stream_apps.views.storage.hashing import hash_rows

@@ -2,10 +2,10 @@
 
 import logging
 
-from fluvial.correct.rebuild import ChangeError
-from fluvial.correct.rebuild.compare import has_state
-from fluvial.correct.rebuild.deployed import Deployed, read_deployed
 from fluvial.errors import FluvialError
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.compare import has_state
+from fluvial.operations.rebuild.deployed import Deployed, read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.views.plan.planned import PlannedView

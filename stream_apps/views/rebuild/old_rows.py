@@ -4,11 +4,11 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
-from fluvial.avro.encoder import Encoder
-from fluvial.columnar.arrow import arrow_type
-from fluvial.correct.rebuild.stored_rows import StoredRows, numbers
-from fluvial.log.versions import MAX_OFFSET, last_version
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.arrow import arrow_type
+from fluvial.operations.rebuild.stored_rows import StoredRows, numbers
 from fluvial.settings import KafkaSettings
+from fluvial.storage.log.versions import MAX_OFFSET, last_version
 from fluvial.stream_apps.encoding import as_deletions
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.read.versions import VERSION

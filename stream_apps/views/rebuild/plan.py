@@ -8,17 +8,17 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from fluvial.avro.sql_types import SQL_TABLE, SQL_TYPE
-from fluvial.correct.rebuild.changes import Change, PlanOptions, table_effects
-from fluvial.correct.rebuild.compare import describe_changes, has_state, view_changes
-from fluvial.correct.rebuild.copies import PlanSources
-from fluvial.correct.rebuild.rebuilds import RebuildPlanner
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.avro.sql_types import SQL_TABLE, SQL_TYPE
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.provision.alterations import compare_table
+from fluvial.operations.provision.retention import find_short_retentions
+from fluvial.operations.provision.tables import table_spec
+from fluvial.operations.provision.topics import required_retentions
+from fluvial.operations.rebuild.changes import Change, PlanOptions, table_effects
+from fluvial.operations.rebuild.compare import describe_changes, has_state, view_changes
+from fluvial.operations.rebuild.copies import PlanSources
+from fluvial.operations.rebuild.rebuilds import RebuildPlanner
 from fluvial.plan.digests import SELECT_OF
-from fluvial.provision.alterations import compare_table
-from fluvial.provision.retention import find_short_retentions
-from fluvial.provision.tables import table_spec
-from fluvial.provision.topics import required_retentions
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views, read_copier_gaps
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin

@@ -7,12 +7,12 @@ state on.
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from fluvial.correct.rebuild import ChangeError
-from fluvial.correct.rebuild.changes import Change
-from fluvial.correct.rebuild.deployed import Deployed
-from fluvial.log.bounds import read_logs
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.changes import Change
+from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.digests import SELECT_OF
 from fluvial.settings import Settings
+from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import Rebuild
 

@@ -7,10 +7,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.avro.encoder import Encoder
-from fluvial.columnar.columns import longs, values_of
-from fluvial.columnar.keys import record_keys
-from fluvial.columnar.records import I64, Mask, Spans, take_columns
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.columns import longs, values_of
+from fluvial.formats.columnar.keys import record_keys
+from fluvial.formats.columnar.records import I64, Mask, Spans, take_columns
 from fluvial.stream_apps.operators.protocol import TopicColumns, ViewChanges
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView

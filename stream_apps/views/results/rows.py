@@ -19,10 +19,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.arrow import KeyTextError, arrow_type
-from fluvial.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
-from fluvial.columnar.columns import doubles, longs
-from fluvial.columnar.records import I64, Column, DoubleLists, Spans, StringLists
+from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
+from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
+from fluvial.formats.columnar.columns import doubles, longs
+from fluvial.formats.columnar.records import I64, Column, DoubleLists, Spans, StringLists
 from fluvial.stream_apps.views.results.layout import (
     ALL_EXACT,
     EXACT,

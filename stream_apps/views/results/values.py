@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.arrow import KeyTextError, arrow_type
+from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
 from fluvial.stream_apps.views.results.layout import NULL_KEY, ROW, ViewLayout
 from fluvial.stream_apps.views.results.rows import restore_rows, store_keys
 

@@ -6,10 +6,10 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.columnar.arrow_columns import spans_from_arrow
-from fluvial.columnar.columns import read_only
-from fluvial.columnar.hashing import hash_spans
-from fluvial.columnar.records import I64, Spans
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.formats.columnar.columns import read_only
+from fluvial.formats.columnar.hashing import hash_spans
+from fluvial.formats.columnar.records import I64, Spans
 from fluvial.stream_apps.views.plan.nodes import Access
 from fluvial.stream_apps.views.storage.kernels import mix_words
 

@@ -3,9 +3,9 @@
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import read_only
-from fluvial.columnar.records import I64
 from fluvial.compiling import allocating, inlined, non_negative
+from fluvial.formats.columnar.columns import read_only
+from fluvial.formats.columnar.records import I64
 
 Keys = tuple[I64, I64, I64]
 _MOST_STRETCHES: int = 64

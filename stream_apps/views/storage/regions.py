@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.storage.changes import starts_of
 from fluvial.stream_apps.views.storage.kernels import Keys, search_keys, sort_keys
 from fluvial.stream_apps.views.storage.pairs import PairIndex

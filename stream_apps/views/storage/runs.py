@@ -6,7 +6,7 @@ from itertools import pairwise
 import numpy as np
 import pyarrow as pa
 
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.storage.changes import REMOVED, consolidate, keys_of, measure_rows, numbers_of
 from fluvial.stream_apps.views.storage.kernels import search_keys

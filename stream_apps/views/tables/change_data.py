@@ -11,8 +11,8 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from fluvial.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES, TOMBSTONE
-from fluvial.columnar.records import I64
+from fluvial.formats.avro.sql_types import IS_TRUNCATION, ORIGIN_TYPES, TOMBSTONE
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.views.plan.nodes import ID, SCOPE
 from fluvial.stream_apps.views.storage.changes import REMOVED, numbers_of, take_rows, with_columns, with_sign
 from fluvial.stream_apps.views.storage.regions import Regions

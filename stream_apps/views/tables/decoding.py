@@ -3,10 +3,10 @@
 import numpy as np
 import pyarrow as pa
 
-from fluvial.avro.sql_arrow import join_time, sql_array
-from fluvial.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import I64, Column, EventColumns, Longs, take
+from fluvial.formats.avro.sql_arrow import join_time, sql_array
+from fluvial.formats.avro.sql_types import MICROS, TOMBSTONE, parse_sql_type
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, take
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
 

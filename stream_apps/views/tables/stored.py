@@ -6,8 +6,8 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.avro.sql_types import ORIGIN_TYPES, TOMBSTONE
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.avro.sql_types import ORIGIN_TYPES, TOMBSTONE
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns

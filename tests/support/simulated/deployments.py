@@ -24,21 +24,21 @@ from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient
 
 import fluvial
-from fluvial.avro.registry import Registry
-from fluvial.cassandra import connect
-from fluvial.correct.rebuild import ChangeError
-from fluvial.correct.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.errors import CheckpointError, FluvialError
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.provision.deployment import provision
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.services import deployed_settings, wait_for_revision
 from fluvial.plan.graph import Catalog
-from fluvial.provision.deployment import provision
-from fluvial.query.cells import execute_raw
 from fluvial.run.lifecycle import owns_process, run_apps
 from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.sink import build_sink
 from fluvial.run.worker import build_worker
+from fluvial.serving.query.cells import execute_raw
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.sinks.writer import CassandraWriter
+from fluvial.storage.cassandra import connect
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.app import SimulatedApp

@@ -11,8 +11,8 @@ from confluent_kafka import OFFSET_INVALID, ConsumerGroupState, KafkaError, Kafk
 from confluent_kafka.admin import OffsetSpec
 from faust.types import TP
 
-from fluvial.avro.registry import COMPATIBILITY
 from fluvial.errors import SchemaError, TransportError
+from fluvial.formats.avro.registry import COMPATIBILITY
 from fluvial.testing.app import FetchConditions
 from fluvial.testing.kafka import Group, Log, SimulatedKafka
 from fluvial.transport.fetch import FetchedBatch

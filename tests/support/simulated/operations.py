@@ -11,10 +11,10 @@ from functools import cache, partial
 from typing import Any
 
 from fluvial import Count, Declaration, Last, Latest, Max, Pipeline, Session, Sum, Topic, Tumbling
-from fluvial.avro.schema import DatumWriter
-from fluvial.correct.erase import Erasure
-from fluvial.correct.rebuild.changes import PlanOptions
-from fluvial.correct.rebuild.plan import plan_changes
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.operations.erase import Erasure
+from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.plan.graph import Catalog
 from fluvial.run.applying import Application
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest

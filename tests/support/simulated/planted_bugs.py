@@ -10,15 +10,15 @@ from unittest import mock
 
 import numpy as np
 
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import I64
 from fluvial.declare.durations import DAY_MS
-from fluvial.log.versions import MAX_OFFSET
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import I64
 from fluvial.sinks import app as sink_app
 from fluvial.sinks import rows as sink_rows
 from fluvial.sinks import tables
 from fluvial.sinks.app import Sink
 from fluvial.sinks.rows import RowTimestamps, group_keys
+from fluvial.storage.log.versions import MAX_OFFSET
 from fluvial.stream_apps import worker
 from fluvial.stream_apps.checkpoints.snapshots import stored_field
 from fluvial.stream_apps.pipelines.engine.accumulators.plain import PlainAccumulator

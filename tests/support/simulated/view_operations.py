@@ -14,11 +14,11 @@ from operator import itemgetter
 from faust.types import TP
 
 from fluvial import Declaration
-from fluvial.correct.erase import Erasure
-from fluvial.correct.rebuild.changes import PlanOptions
-from fluvial.correct.rebuild.plan import plan_changes
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
+from fluvial.operations.erase import Erasure
+from fluvial.operations.rebuild.changes import PlanOptions
+from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.plan.graph import Catalog
 from fluvial.run.applying import Application
 from fluvial.run.erasing import wait_for_views

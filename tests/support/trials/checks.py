@@ -9,7 +9,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from fluvial.avro.schema import load_schema, read_datum
+from fluvial.formats.avro.schema import load_schema, read_datum
+from fluvial.operations.audit.ledger import read_ledger
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import KafkaSettings, Settings
@@ -19,7 +20,6 @@ from fluvial.stream_apps.pipelines.oracle.from_kafka import read_messages, regis
 from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Row
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.publisher import ProducerRecord
-from fluvial.verify.audit.ledger import read_ledger
 from support.kafka_oracle import partitions_of, read_partition, run_oracle
 from support.trials.load import Journal
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from fluvial.alerts.stored import time_range
-from fluvial.avro.sql_types import SQL_TABLE
-from fluvial.cassandra import connected
-from fluvial.cluster import LocalCluster
+from fluvial.formats.avro.sql_types import SQL_TABLE
+from fluvial.operations.cluster import LocalCluster
+from fluvial.serving.alerts.stored import time_range
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.alerts.check import check_alerts
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline

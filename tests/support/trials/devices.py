@@ -11,14 +11,14 @@ from pathlib import Path
 
 from confluent_kafka import KafkaException
 
-from fluvial.avro.schema import SCHEMA_DIR
-from fluvial.cluster import LocalCluster
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.schema import SCHEMA_DIR
+from fluvial.operations.audit.ledger import LedgerLine
+from fluvial.operations.cluster import LocalCluster
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
 from fluvial.stream_apps.shipped import DECLARATION
-from fluvial.verify.audit.ledger import LedgerLine
 from support.commands import environment
 from support.deployment import configured, create_topics, created_topics, declare, process_topic
 from support.gateway_process import GatewayProcess

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import psutil
 
-from fluvial.cluster import LocalCluster
 from fluvial.errors import FluvialError
+from fluvial.operations.cluster import LocalCluster
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.transport.admin import partition_counts
 from support.all_tables import EXAMPLES, STATEMENTS, Event, expected_tables

@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from fluvial.avro.schema import DatumWriter
 from fluvial.errors import PublishError
+from fluvial.formats.avro.schema import DatumWriter
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import KafkaSettings
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher

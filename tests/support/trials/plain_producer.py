@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 import fastavro
 from confluent_kafka import Producer
 
-from fluvial.avro.registry import Registry
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
+from fluvial.formats.avro.registry import Registry
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.record_batches import TICK_HEADER

@@ -7,9 +7,9 @@ from typing import Any
 
 import duckdb
 
-from fluvial.api.live import LiveHub, ResultTopics
-from fluvial.avro.registry import Registry
+from fluvial.formats.avro.registry import Registry
 from fluvial.plan.graph import Catalog
+from fluvial.serving.api.live import LiveHub, ResultTopics
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 

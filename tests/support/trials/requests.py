@@ -17,10 +17,10 @@ from cassandra.concurrent import execute_concurrent_with_args
 from cassandra.policies import FallthroughRetryPolicy, WhiteListRoundRobinPolicy
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
-from fluvial.cassandra import PROTOCOL_VERSION, Purpose, close, connect, connected
-from fluvial.cluster.servers.cassandra import NODE_HOSTS
 from fluvial.errors import FluvialError
+from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS
 from fluvial.settings import CassandraSettings, Consistency, KafkaSettings
+from fluvial.storage.cassandra import PROTOCOL_VERSION, Purpose, close, connect, connected
 from fluvial.transport.bulk import BulkPublisher
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import ProducerRecord
@@ -312,7 +312,7 @@ def prepare_rows(cassandra: CassandraSettings) -> Rows:
 
 
 class RequestLoop(NumberedRequests):
-    """Writes new rows (``purpose`` "write") or reads existing ones, with the sessions of `fluvial.cassandra`.
+    """Writes new rows (``purpose`` "write") or reads existing ones, with the sessions of `fluvial.storage.cassandra`.
 
     Requests time out after 5 s and are not retried, so that the journal has the result of each single request.
     """

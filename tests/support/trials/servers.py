@@ -15,9 +15,9 @@ from pathlib import Path
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from fluvial.cluster import ClusterSpec, LocalCluster
-from fluvial.cluster.servers.cassandra import NODE_HOSTS, PROXY_HOSTS
-from fluvial.cluster.state import (
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
+from fluvial.operations.cluster.servers.cassandra import NODE_HOSTS, PROXY_HOSTS
+from fluvial.operations.cluster.state import (
     ClusterState,
     PortPicker,
     ServerState,

@@ -9,7 +9,7 @@ from typing import Any
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.settings import Settings
 from support.all_tables import Event, local_window, window_of
 from support.sql import query

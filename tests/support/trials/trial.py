@@ -25,16 +25,16 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter
-from fluvial.cassandra import connected
-from fluvial.cluster import LocalCluster
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter
+from fluvial.operations.audit.ledger import read_ledger
+from fluvial.operations.cluster import LocalCluster
+from fluvial.operations.provision.deployment import provision
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
-from fluvial.provision.deployment import provision
 from fluvial.settings import KafkaSettings, Settings
-from fluvial.verify.audit.ledger import read_ledger
+from fluvial.storage.cassandra import connected
 from support.commands import environment
 from support.deployment import configured, created_topics, declare
 from support.programs import FLUVIAL

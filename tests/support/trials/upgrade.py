@@ -9,14 +9,14 @@ from pathlib import Path
 
 from confluent_kafka import TopicPartition
 
-from fluvial.correct.rebuild.deployed import read_deployed
 from fluvial.declare.durations import HOUR_MS
+from fluvial.operations.audit.ledger import read_ledger
+from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupProgress
-from fluvial.verify.audit.ledger import read_ledger
 from support.all_tables import EXAMPLES, expected_tables
 from support.commands import environment
 from support.deployment import configured

@@ -5,8 +5,8 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.declare.durations import MINUTE_MS
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.transport.partitioner import partition_for

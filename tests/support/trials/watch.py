@@ -7,9 +7,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from fluvial.cassandra import close, connect
 from fluvial.errors import FluvialError
 from fluvial.settings import CassandraSettings, KafkaSettings
+from fluvial.storage.cassandra import close, connect
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Session
 from fluvial.transport.groups import GroupProgress

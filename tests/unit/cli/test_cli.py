@@ -53,7 +53,7 @@ def test_failure_prints_message_and_hint_without_traceback(
     def fail(*_: object) -> None:
         raise FluvialError("the disk is full", hint="free some space")
 
-    monkeypatch.setattr("fluvial.cluster.LocalCluster.stop", fail)
+    monkeypatch.setattr("fluvial.operations.cluster.LocalCluster.stop", fail)
     with pytest.raises(SystemExit) as e:
         main(["down"])
     assert e.value.code == 1
@@ -91,7 +91,7 @@ def test_error_of_a_client_or_a_file_is_a_message(
     def fail(*_: object) -> None:
         raise error
 
-    monkeypatch.setattr("fluvial.cluster.LocalCluster.stop", fail)
+    monkeypatch.setattr("fluvial.operations.cluster.LocalCluster.stop", fail)
     with pytest.raises(SystemExit) as e:
         main(["down"])
     assert e.value.code == 1
@@ -102,7 +102,7 @@ def test_unexpected_exception_is_not_hidden(monkeypatch: pytest.MonkeyPatch) -> 
     def fail(*_: object) -> None:
         raise KeyError("x")
 
-    monkeypatch.setattr("fluvial.cluster.LocalCluster.stop", fail)
+    monkeypatch.setattr("fluvial.operations.cluster.LocalCluster.stop", fail)
     with pytest.raises(KeyError):
         main(["down"])
 
@@ -128,7 +128,7 @@ def test_bounded_run_has_the_options_of_a_run_and_fails_if_interrupted(
         given.append((settings, accepted))
         return code == 0
 
-    monkeypatch.setattr("fluvial.log.replays.check_generation", lambda *_: None)
+    monkeypatch.setattr("fluvial.storage.log.replays.check_generation", lambda *_: None)
     monkeypatch.setattr("fluvial.run.together.run_until_caught_up", run)
     with pytest.raises(SystemExit) as e:
         main(["run", "--until-caught-up", "--from-available", "t:3@5", "--http-port", "9"])
@@ -203,7 +203,7 @@ def test_plain_progress_rarely_repeats_messages_with_other_numbers(
 
 def test_plain_progress_reports_tenths(capsys: pytest.CaptureFixture[str]) -> None:
     from fluvial.cli.console import progress
-    from fluvial.cluster import ProgressStep
+    from fluvial.operations.cluster import ProgressStep
 
     with progress() as report:
         for i in range(1001):
@@ -216,10 +216,10 @@ def test_plain_progress_reports_tenths(capsys: pytest.CaptureFixture[str]) -> No
 def test_small_query_imports_neither_numba_nor_structlog() -> None:
     code = """
 import sys
-import fluvial.cassandra, fluvial.output.plotting, fluvial.output.tabular
+import fluvial.storage.cassandra, fluvial.serving.output.plotting, fluvial.serving.output.tabular
 from cassandra.cqltypes import UTF8Type
 from fluvial.cli.settings import query_settings
-from fluvial.query.cells import RawPage, decoded
+from fluvial.serving.query.cells import RawPage, decoded
 query_settings()
 [column] = decoded([RawPage((("t", UTF8Type),), 1, bytes([0, 0, 0, 1, 97]), 5)], [("t", "text")])
 print(column[0], *{"numba", "structlog"} & sys.modules.keys())

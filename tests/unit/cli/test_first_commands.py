@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.cluster import LocalCluster
+from fluvial.operations.cluster import LocalCluster
 from fluvial.settings import Settings, load_settings
 from support.commands import Commands, environment
 

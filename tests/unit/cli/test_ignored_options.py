@@ -11,8 +11,8 @@ import pytest
 from fluvial.cli import main
 from fluvial.cli.query import draw_in_terminal
 from fluvial.errors import FluvialError, SettingsError
-from fluvial.query import QueryTable, TimeRange, plan
 from fluvial.run.feed import source_of
+from fluvial.serving.query import QueryTable, TimeRange, plan
 
 TABLE = QueryTable(
     "ks",
@@ -56,9 +56,9 @@ def test_options_without_effect_are_listed(
         "verify.audit.auditor.Auditor",
     ):
         monkeypatch.setattr(f"fluvial.{name}", stop)
-    monkeypatch.setattr("fluvial.cassandra.connected", lambda *_: contextlib.nullcontext())
-    monkeypatch.setattr("fluvial.query.describe_tables", stop)
-    monkeypatch.setattr("fluvial.query.describe_table", stop)
+    monkeypatch.setattr("fluvial.storage.cassandra.connected", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr("fluvial.serving.query.describe_tables", stop)
+    monkeypatch.setattr("fluvial.serving.query.describe_table", stop)
     run(*arguments)
     assert capsys.readouterr().err.splitlines()[0] == warning
 
@@ -66,7 +66,7 @@ def test_options_without_effect_are_listed(
 def test_options_with_an_effect_are_not_mentioned(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("fluvial.verify.audit.auditor.Auditor", stop)
+    monkeypatch.setattr("fluvial.operations.audit.auditor.Auditor", stop)
     run("audit", "--recompute", "--sample", "3", "--seed", "5", "--limit", "7")
     assert "Without effect" not in capsys.readouterr().err
 
@@ -74,8 +74,8 @@ def test_options_with_an_effect_are_not_mentioned(
 def test_query_lists_tables_in_the_wanted_format(
     monkeypatch: pytest.MonkeyPatch, capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    monkeypatch.setattr("fluvial.cassandra.connected", lambda *_: contextlib.nullcontext())
-    monkeypatch.setattr("fluvial.query.describe_tables", lambda *_: [TABLE])
+    monkeypatch.setattr("fluvial.storage.cassandra.connected", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr("fluvial.serving.query.describe_tables", lambda *_: [TABLE])
     run("query", "tables", "--format", "csv")
     assert capsysbinary.readouterr().out.startswith(b'"table","key"')
     run("query", "tables", "--output", "t.csv")

@@ -6,8 +6,8 @@ import pyarrow as pa
 import pytest
 
 from fluvial.cli.query import _series
-from fluvial.output.plotting import PlotError
-from fluvial.query import Query, QueryTable, TimeRange
+from fluvial.serving.output.plotting import PlotError
+from fluvial.serving.query import Query, QueryTable, TimeRange
 
 DAY = datetime(2026, 3, 1, tzinfo=UTC)
 SITE_DAY = QueryTable("k", "site_day", (("site", "text"),), "day", "window_start", (), ("sensor_id", "metric"))

@@ -13,8 +13,8 @@ import typer
 from typer.core import TyperGroup
 
 from fluvial.cli import EXIT_CODES, NEEDS, build_app, commands, main
-from fluvial.monitoring import servers
-from fluvial.monitoring.servers import ADDRESSES, SERVER_NAMES, Server
+from fluvial.operations.monitoring import servers
+from fluvial.operations.monitoring.servers import ADDRESSES, SERVER_NAMES, Server
 from support.unreachable import cassandra_port, closed_port, http_port, kafka_port, silent_port
 
 pytestmark = pytest.mark.slow

@@ -16,7 +16,7 @@ from cassandra import InvalidRequest
 
 from fluvial.cli import status_view
 from fluvial.cli.status_view import pipeline_as_text, problems
-from fluvial.monitoring.pipeline import (
+from fluvial.operations.monitoring.pipeline import (
     GroupView,
     LedgerView,
     PartitionLag,
@@ -25,7 +25,7 @@ from fluvial.monitoring.pipeline import (
     SideTopicsView,
     TopicView,
 )
-from fluvial.monitoring.servers import table_sizes
+from fluvial.operations.monitoring.servers import table_sizes
 
 LAG = (PartitionLag(0, 5, 12, 7, 90_061.0),)
 VIEW = PipelineView(

@@ -12,15 +12,15 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from fluvial.columnar.records import RecordColumns, Spans
 from fluvial.diagnostics.traces import MAX_LINKS, NO_TRACING, TRACEPARENT, TraceError, Tracer, open_tracer
+from fluvial.formats.columnar.records import RecordColumns, Spans
 from fluvial.producers.gateway.grpc_service import grpc_server
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
+from fluvial.serving.web.keys import Grant
 from fluvial.settings import TraceSettings
 from fluvial.transport import publisher
-from fluvial.web.keys import Grant
 from support.gateway_ingest import NOW_MS, HeldPublisher, ingest_service, reading
 from support.http_server import Handler, http_server
 

@@ -9,11 +9,11 @@ import pyarrow as pa
 import pytest
 
 from fluvial import InvalidEventsError
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.library.events import encode_events
-from fluvial.parsing.timestamps import ms_from_datetime
 from fluvial.producers.gateway.validation import EventValidator
 from support.rooms import NOON, SCHEMA
 

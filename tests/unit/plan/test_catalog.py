@@ -11,14 +11,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import SCHEMA_DIR, StaticSchemas, load_schema
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.tables import Table
 from fluvial.errors import PipelineError, SchemaError, SettingsError
-from fluvial.plan.graph import Catalog
-from fluvial.provision.tables import (
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import SCHEMA_DIR, StaticSchemas, load_schema
+from fluvial.operations.provision.tables import (
     Migration,
     TableSpec,
     apply_migrations,
@@ -29,7 +28,8 @@ from fluvial.provision.tables import (
     statements,
     table_spec,
 )
-from fluvial.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
+from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
+from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.shipped import DECLARATION, POSTS_BY_HASHTAG, SENSOR_MINUTE, TRENDING_HOUR

@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.tables import Table
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import event_topic_of, lineage
 from fluvial.producers.ticks import NO_TICK, LatestTimes, closing_instant, completion_ticks

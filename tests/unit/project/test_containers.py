@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from fluvial.cli import OMITTED_PACKAGES, SERVICES
-from fluvial.cluster.lock_jars import REGISTRY, ROOTS
+from fluvial.operations.cluster.lock_jars import REGISTRY, ROOTS
 from fluvial.settings import load_settings
 from support import containers
 from support.container_engine import compose_program

@@ -207,7 +207,7 @@ def test_bill_of_materials_has_all_locked_packages() -> None:
     script = [sys.executable, str(ROOT / "deploy" / "sbom.py")]
     done = subprocess.run(script, input=lock, capture_output=True, text=True, check=True)
     listed = json.loads(done.stdout)["components"]
-    licences = "".join(path.read_text() for path in (ROOT / "src/fluvial/page/static/vendor").glob("*/LICENSE"))
+    licences = "".join(path.read_text() for path in (ROOT / "src/fluvial/serving/page/static/vendor").glob("*/LICENSE"))
     vendored = set(re.findall(r"^== (\S+) (\S+) ==$", licences, re.MULTILINE))
     assert {(c["name"], c["version"]) for c in listed if c["purl"].startswith("pkg:npm/")} == vendored
     components = [c for c in listed if c["purl"].startswith("pkg:pypi/")]

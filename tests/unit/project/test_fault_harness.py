@@ -5,7 +5,7 @@ from dataclasses import asdict
 
 import pytest
 
-from fluvial.avro.schema import DatumWriter, load_schema
+from fluvial.formats.avro.schema import DatumWriter, load_schema
 from fluvial.transport.publisher import ProducerRecord
 from support.trials.checks import Message, check_log
 from support.trials.load import Chunk, Journal, Load, Shape

@@ -10,7 +10,7 @@ from zipfile import ZipFile
 import pytest
 
 from fluvial.errors import FluvialError
-from fluvial.packages import PackageSet, make_importable
+from fluvial.operations.packages import PackageSet, make_importable
 
 pytestmark = pytest.mark.slow
 

@@ -142,7 +142,7 @@ def test_repair_does_not_depend_on_replay() -> None:
     while pending:
         dependencies |= pending
         pending = {name for module in pending for name in imports(modules()[module]) & modules().keys()} - dependencies
-    assert "fluvial.log.sources" in dependencies
+    assert "fluvial.storage.log.sources" in dependencies
     assert [module for module in dependencies if part(module) == "correct.replay"] == []
 
 
@@ -162,7 +162,7 @@ def test_the_declarations_that_the_oracle_reads_are_data_only() -> None:
     for module in DATA:
         imported = imports(found[module], when_imported=True) & found.keys()
         assert {name for name in imported if part(name) != "aggregates"} <= {
-            "fluvial.parsing.arguments",
+            "fluvial.formats.parsing.arguments",
             "fluvial.errors",
             *DATA,
         }

@@ -14,7 +14,7 @@ from zipfile import ZipFile
 
 import pytest
 
-from fluvial.packages import JAVA, PLOT
+from fluvial.operations.packages import JAVA, PLOT
 
 ROOT = Path(__file__).parents[3]
 BUILD = "import sys; from setuptools import build_meta; getattr(build_meta, sys.argv[1])(sys.argv[2])"

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import typer
 
-from fluvial.api.app import document
 from fluvial.cli import build_app
 from fluvial.diagnostics.metrics import ALL
+from fluvial.serving.api.app import document
 from fluvial.settings import Settings
 
 RELEASES = sorted((Path(__file__).parents[2] / "data" / "interfaces").glob("*.json"))

@@ -12,7 +12,7 @@ import sys
 import threading
 
 from fluvial.cli import main
-from fluvial.monitoring import servers
+from fluvial.operations.monitoring import servers
 
 
 def start_threads_and_list_heaps(*_):

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from fluvial.correct.rebuild import UnfinishedError
-from fluvial.correct.rebuild.progress import Backlog
+from fluvial.operations.rebuild import UnfinishedError
+from fluvial.operations.rebuild.progress import Backlog
 from fluvial.plan.graph import Catalog
 from fluvial.run import waiting
 from fluvial.settings import Settings

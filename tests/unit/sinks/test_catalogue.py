@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.columns import longs, spans_from_strings
-from fluvial.columnar.records import RowError
-from fluvial.query.plan import parse_key
+from fluvial.formats.columnar.columns import longs, spans_from_strings
+from fluvial.formats.columnar.records import RowError
+from fluvial.serving.query.plan import parse_key
 from fluvial.sinks import series_catalogue as catalogue_module
 from fluvial.sinks.rows import InsertPlan, RowBatches
 from fluvial.sinks.series_catalogue import HOUR_MS, SeriesCatalogue

@@ -7,15 +7,15 @@ import numpy as np
 import pytest
 from cassandra import OperationTimedOut
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import DatumWriter, load_schema, read_datum
-from fluvial.cassandra import CassandraError
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import RecordColumns, RowError
 from fluvial.errors import DeadLetterLimitError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import DatumWriter, load_schema, read_datum
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import RecordColumns, RowError
 from fluvial.plan.graph import Catalog
 from fluvial.run.sink import DeadLetterWriter, build_sink
 from fluvial.settings import Settings
+from fluvial.storage.cassandra import CassandraError
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.offset_bitmaps import OffsetBitmaps

@@ -12,10 +12,10 @@ from cassandra.policies import DCAwareRoundRobinPolicy
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.columns import doubles, longs, spans_from_strings
-from fluvial.columnar.records import Column, Doubles
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
+from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.formats.columnar.records import Column, Doubles
 from fluvial.sinks.rows import (
     BATCH_BYTES,
     SHARED_BYTES,

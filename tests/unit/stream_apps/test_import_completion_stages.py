@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.columns import longs, repeat_text, spans_from_strings, string_lists
-from fluvial.columnar.records import Column, EventColumns, take
 from fluvial.declare.durations import HOUR_MS, MINUTE_MS
+from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings, string_lists
+from fluvial.formats.columnar.records import Column, EventColumns, take
 from fluvial.producers.ticks import NO_TICK, completion_ticks
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.protocol import Copies, Flow, StageOutput

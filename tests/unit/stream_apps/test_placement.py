@@ -8,10 +8,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.columns import longs, spans_from_strings
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import EventColumns
 from fluvial.errors import TransportError
+from fluvial.formats.columnar.columns import longs, spans_from_strings
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import EventColumns
 from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, StageBatch
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.tasks.split_watch import (

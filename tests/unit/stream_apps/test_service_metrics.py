@@ -11,9 +11,9 @@ import pytest
 from faust.exceptions import ConsumerNotStarted
 from faust.types import TP
 
-from fluvial.columnar.records import Doubles, EventColumns, Longs, RecordColumns, Spans
 from fluvial.diagnostics import metrics
 from fluvial.diagnostics.metrics import MetricFamily, ServiceCollector
+from fluvial.formats.columnar.records import Doubles, EventColumns, Longs, RecordColumns, Spans
 from fluvial.sinks.sink_metrics import NO_TIME, SinkMetrics, row_ages
 from fluvial.sinks.writer import WriterCounts
 from fluvial.stream_apps.operators.protocol import StageOutput

@@ -5,10 +5,10 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
-from fluvial.columnar.columns import repeat_text, spans_from_strings
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
+from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

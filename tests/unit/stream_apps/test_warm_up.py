@@ -13,9 +13,9 @@ import numpy as np
 from numba.core.registry import CPUDispatcher
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.plan.graph import Catalog
-from fluvial.columnar.columns import repeat_text, spans_from_strings
+from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
 from fluvial.transport.dead_letters import DeadLetterLimit
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.encoding import encode_output, EncodedColumns
 from fluvial.cli.init import compile_code
 from fluvial.stream_apps.shipped import DECLARATION

@@ -9,7 +9,7 @@ import pytest
 from fluvial import Calendar, Declaration, Pipeline, Tumbling, testing
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
-from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.stream_apps.pipelines.declare.windows import Window
 from support import sql
 

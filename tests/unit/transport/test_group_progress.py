@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, Producer, TopicPartition
 
 from fluvial.errors import TransportError
-from fluvial.monitoring.pipeline import KafkaObserver
+from fluvial.operations.monitoring.pipeline import KafkaObserver
 from fluvial.transport.groups import CommittedOffsets, GroupPosition, GroupProgress
 from support.mock_kafka import MockKafka, mock_kafka
 from support.waiting import until

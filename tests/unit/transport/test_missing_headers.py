@@ -3,8 +3,8 @@
 import numpy as np
 import pytest
 
-from fluvial.archive.cells import to_arrow
-from fluvial.columnar.records import RecordColumns, Spans
+from fluvial.formats.columnar.records import RecordColumns, Spans
+from fluvial.storage.archive.cells import to_arrow
 from fluvial.transport.publisher import TRACEPARENT, traceparents
 from fluvial.transport.record_batches import all_headers, header_value, header_values, null_value_longs
 

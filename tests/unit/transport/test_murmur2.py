@@ -6,7 +6,7 @@ from aiokafka.partitioner import murmur2 as aiokafka_murmur2
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.records import Spans
+from fluvial.formats.columnar.records import Spans
 from fluvial.transport.partitioner import NO_KEY, murmur2, partition_for
 
 

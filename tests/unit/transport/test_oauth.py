@@ -10,9 +10,9 @@ from urllib.parse import parse_qs
 
 import pytest
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import RegistryUnavailableError
 from fluvial.errors import SettingsError, TransportError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import RegistryUnavailableError
 from fluvial.settings import KafkaSettings, RegistrySettings
 from fluvial.transport.connection import Token, TokenSource, client_credentials
 

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.records import RecordColumns
 from fluvial.errors import CorruptRecordBatchError
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.transport.record_batches import ABORT, COMMIT, header_value, null_value_longs, parse, readable, walk
 from support.record_batches import Rec, build, marker, sealed
 

@@ -5,13 +5,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError, TransportError
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.producers.gateway.ingest import BatchRejectedError
+from fluvial.serving.web.keys import ANONYMOUS
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.publishing import publisher_of
 from fluvial.transport.publisher import Publisher
-from fluvial.web.keys import ANONYMOUS
 from support.gateway_ingest import READINGS, ingest_service, reading
 
 pytestmark = pytest.mark.slow

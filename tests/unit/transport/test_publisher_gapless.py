@@ -7,8 +7,8 @@ from contextlib import suppress
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.transport.deliveries import DeliveryChunk, UnacknowledgedChunks
 from fluvial.transport.producer import RECORDS_PER_TURN
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher

@@ -10,8 +10,8 @@ import numpy as np
 import pytest
 from confluent_kafka import KafkaError, KafkaException, Message, Producer
 
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import PublishError
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.transport import gapless, producer
 from fluvial.transport.bulk import BulkPublisher
 from fluvial.transport.partitioner import partition_for

@@ -6,9 +6,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import longs, repeat_text
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.records import I64, Column, Mask
+from fluvial.formats.columnar.columns import longs, repeat_text
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.records import I64, Column, Mask
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.pipelines.aggregates import Aggregate, Count, OrderedAggregate, Top
 from fluvial.stream_apps.pipelines.aggregates.base import SketchAggregate

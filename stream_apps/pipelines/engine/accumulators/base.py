@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import repeat_text
-from fluvial.columnar.hashing import Interner, hash_spans
-from fluvial.columnar.record_arrays import Table, mapped
-from fluvial.columnar.records import I64, Column, Doubles, Longs, Mask, Spans
 from fluvial.errors import PipelineError
+from fluvial.formats.columnar.columns import repeat_text
+from fluvial.formats.columnar.hashing import Interner, hash_spans
+from fluvial.formats.columnar.record_arrays import Table, mapped
+from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Mask, Spans
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.pipelines.aggregates.base import (
     Aggregate,

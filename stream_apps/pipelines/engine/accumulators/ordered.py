@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table, mapped
-from fluvial.columnar.records import I64, Column, Mask
 from fluvial.compiling import inlined, internal, non_negative, prefetch
+from fluvial.formats.columnar.record_arrays import Table, mapped
+from fluvial.formats.columnar.records import I64, Column, Mask
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.pipelines.aggregates.base import Aggregate
 from fluvial.stream_apps.pipelines.declare.windows import Window

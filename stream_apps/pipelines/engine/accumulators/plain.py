@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.columnar.records import Column
 from fluvial.compiling import items_at, non_negative, prefetch
+from fluvial.formats.columnar.records import Column
 from fluvial.stream_apps.pipelines.engine.accumulators.base import Inputs, RecordAccumulator, adding_method
 from fluvial.stream_apps.pipelines.engine.accumulators.methods import template_name
 from fluvial.stream_apps.pipelines.engine.layout import ADD, AHEAD_STEPS, CLOSE, SKIP

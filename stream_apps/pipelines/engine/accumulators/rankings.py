@@ -7,10 +7,10 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.compiling import inlined, internal, kernel
 from fluvial.errors import PipelineError
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Column, DoubleLists, Doubles, Longs, Mask, Spans, StringLists
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.pipelines.aggregates.top import Top
 from fluvial.stream_apps.pipelines.engine.accumulators.base import (

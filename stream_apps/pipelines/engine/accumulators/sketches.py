@@ -6,9 +6,9 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table, as_words
-from fluvial.columnar.records import I64, Column
 from fluvial.compiling import inlined, internal, non_negative, prefetch
+from fluvial.formats.columnar.record_arrays import Table, as_words
+from fluvial.formats.columnar.records import I64, Column
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.pipelines.aggregates.base import NEW_ENTRIES, Aggregate
 from fluvial.stream_apps.pipelines.engine.accumulators.base import (

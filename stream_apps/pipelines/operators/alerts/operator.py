@@ -8,12 +8,12 @@ from typing import Any, Protocol, Self
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import repeat_text, spans_from_strings
-from fluvial.columnar.record_arrays import Table, as_records, as_words
-from fluvial.columnar.records import EARLIEST_MS, F64, I64, Column, Doubles, Longs, Mask, Spans, is_null
 from fluvial.declare.alerts import WITHDRAWN
 from fluvial.errors import CheckpointError
-from fluvial.parsing.timestamps import datetime_from_ms
+from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.formats.columnar.record_arrays import Table, as_records, as_words
+from fluvial.formats.columnar.records import EARLIEST_MS, F64, I64, Column, Doubles, Longs, Mask, Spans, is_null
+from fluvial.formats.parsing.timestamps import datetime_from_ms
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Follower, OperatorContext
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence

@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, ZScore
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
 from fluvial.stream_apps.pipelines.operators.alerts.kernels import (

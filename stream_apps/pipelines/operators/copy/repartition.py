@@ -7,10 +7,20 @@ from typing import Self
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, repeat_text
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import I64, Column, DoubleLists, Doubles, EventColumns, Longs, Mask, StringLists, take
+from fluvial.formats.columnar.columns import longs, repeat_text
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import (
+    I64,
+    Column,
+    DoubleLists,
+    Doubles,
+    EventColumns,
+    Longs,
+    Mask,
+    StringLists,
+    take,
+)
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.batch import EVENT, PARTITION_TICK, StageBatch, take_batch
 from fluvial.stream_apps.operators.flush import Destination, Flush

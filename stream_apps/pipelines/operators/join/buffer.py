@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.records import I64, take_columns
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.records import I64, take_columns
 from fluvial.stream_apps.pipelines.engine.stored_columns import compact, restore_columns, store_columns
 from fluvial.stream_apps.pipelines.operators.join.matching import KEY_HASH, Columns, concat_events
 from fluvial.stream_apps.pipelines.repair.ranges import find

@@ -5,9 +5,9 @@ from typing import Self
 
 import numpy as np
 
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null
 from fluvial.declare.durations import MINUTE_MS
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null
 from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.operators.protocol import Flow, OperatorContext
 from fluvial.stream_apps.pipelines.declare.joins import UPSTREAM_IDENTITY_HASH

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, values_of
-from fluvial.columnar.records import I64, Mask, is_null
+from fluvial.formats.columnar.columns import longs, values_of
+from fluvial.formats.columnar.records import I64, Mask, is_null
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.pipelines.declare.joins import MATCHED, MATCHES, UPSTREAM_IDENTITY_HASH

@@ -4,11 +4,11 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.columns import concat_columns, concat_spans, longs, repeat_text, take_or_null, values_of
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null, take
-from fluvial.log.versions import OFFSET_BITS
+from fluvial.formats.columnar.columns import concat_columns, concat_spans, longs, repeat_text, take_or_null, values_of
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, is_null, take
+from fluvial.storage.log.versions import OFFSET_BITS
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.declare.joins import MATCHED, MATCHES, RIGHT_PREFIX, UPSTREAM_IDENTITY_HASH
 from fluvial.stream_apps.pipelines.engine.runs import places_after, run_bounds

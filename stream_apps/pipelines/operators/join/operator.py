@@ -6,9 +6,9 @@ from typing import Self
 
 import numpy as np
 
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns, take_columns
 from fluvial.diagnostics import metrics
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column, Mask, RecordColumns, take_columns
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, PARTITION_TICK, StageBatch
 from fluvial.stream_apps.operators.protocol import Arrays, Copies, Flow, Operator, OperatorContext

@@ -4,8 +4,8 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.pipelines.engine.layout import fields
 from fluvial.stream_apps.pipelines.operators.join.recompute import JoinRecomputation
 from fluvial.stream_apps.pipelines.plan.planned import PlannedRekey

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, values_of
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Mask, RecordColumns, take_columns
-from fluvial.log.versions import version_of
+from fluvial.formats.columnar.columns import longs, values_of
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Mask, RecordColumns, take_columns
+from fluvial.storage.log.versions import version_of
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.engine.stored_columns import compact
 from fluvial.stream_apps.pipelines.operators.join.inputs import is_right

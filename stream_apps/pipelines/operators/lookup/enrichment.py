@@ -14,11 +14,11 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import longs
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import EARLIEST_MS, I64, Column, RecordColumns, is_null
 from fluvial.errors import CheckpointError
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column, RecordColumns, is_null
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch, take_batch
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup

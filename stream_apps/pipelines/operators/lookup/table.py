@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from fluvial.columnar.columns import concat_columns, doubles, longs
-from fluvial.columnar.hashing import Interner
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.records import I64, U8, Column, Doubles, Longs, Spans, take
-from fluvial.columnar.strings import compact_strings
+from fluvial.formats.columnar.columns import concat_columns, doubles, longs
+from fluvial.formats.columnar.hashing import Interner
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.records import I64, U8, Column, Doubles, Longs, Spans, take
+from fluvial.formats.columnar.strings import compact_strings
 from fluvial.stream_apps.pipelines.declare.lookups import DELETED, VALID_FROM, Lookup
 from fluvial.stream_apps.pipelines.engine.runs import places_after, run_bounds
 

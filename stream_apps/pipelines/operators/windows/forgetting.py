@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.protocol import Arrays

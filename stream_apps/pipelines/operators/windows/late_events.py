@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, repeat_text
-from fluvial.columnar.records import Column, RecordColumns, Spans
+from fluvial.formats.columnar.columns import longs, repeat_text
+from fluvial.formats.columnar.records import Column, RecordColumns, Spans
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.engine.rows import Late
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

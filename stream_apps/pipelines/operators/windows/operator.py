@@ -6,8 +6,8 @@ from typing import Self
 
 import numpy as np
 
-from fluvial.columnar.records import Column, Longs, Mask, Spans, before_offset, take
 from fluvial.diagnostics import metrics
+from fluvial.formats.columnar.records import Column, Longs, Mask, Spans, before_offset, take
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.operators.flush import Destination, Flush, FlushReason

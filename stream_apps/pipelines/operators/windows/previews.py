@@ -6,8 +6,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import concat_columns, longs, repeat_text
-from fluvial.columnar.records import I64, Column, EventColumns, take_columns
+from fluvial.formats.columnar.columns import concat_columns, longs, repeat_text
+from fluvial.formats.columnar.records import I64, Column, EventColumns, take_columns
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME

@@ -5,8 +5,8 @@ from typing import Literal
 
 import numpy as np
 
-from fluvial.columnar.columns import longs
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.columnar.columns import longs
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.pipelines.operators.selection import Selection
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.protocol import Follower
 from fluvial.stream_apps.pipelines.engine.layout import FOREVER, NO_TIME

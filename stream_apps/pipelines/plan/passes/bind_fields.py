@@ -6,8 +6,8 @@ Output: integer_keys=("floor",), and the lookup has key_type="long"
 
 from dataclasses import replace
 
-from fluvial.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.plan.checks import KEYS, NUMBERS, SCALARS, check_kind, check_time
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup

@@ -14,9 +14,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.avro.fields import RecordSchema, field_kind, field_type
 from fluvial.declare.external import METRIC, UNIT
 from fluvial.declare.topics import READINGS, Topic
+from fluvial.formats.avro.fields import RecordSchema, field_kind, field_type
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.stream_apps.pipelines.aggregates import Increase, OrderedAggregate, Surprise, TimeWeightedMean
 from fluvial.stream_apps.pipelines.declare.functions import EventFunction

@@ -7,9 +7,9 @@ Output: graph.schemas["fluvial.sites"] has the fields site, window_start, window
 import re
 from dataclasses import replace
 
-from fluvial.avro.fields import RecordSchema
 from fluvial.declare.defaults import is_default
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.fields import RecordSchema
 from fluvial.plan.checks import find_repeated
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.stream_apps.pipelines.aggregates import Count, Max, Mean, Min, StdDev, Sum

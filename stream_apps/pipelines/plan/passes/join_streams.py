@@ -6,8 +6,8 @@ Output: both topics → "fluvial.paid.join" by order_id → "fluvial.paid.repart
 
 from dataclasses import replace
 
-from fluvial.avro.fields import field_kind, field_type
 from fluvial.declare.topics import Topic
+from fluvial.formats.avro.fields import field_kind, field_type
 from fluvial.plan.checks import check_rekey
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX, Join

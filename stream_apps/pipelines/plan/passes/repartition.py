@@ -9,8 +9,8 @@ Output: source="fluvial.sites.repartition", where=None, and a rekey with key=("s
 
 from dataclasses import replace
 
-from fluvial.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.declare.topics import Topic
+from fluvial.formats.avro.fields import RecordSchema, field_kind, field_type, readable_fields
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.previews import preview_interval

@@ -9,10 +9,10 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.records import I64
 from fluvial.declare.durations import DAY_MS, HOUR_MS
 from fluvial.errors import PipelineError
-from fluvial.parsing.timestamps import iso_from_ms
+from fluvial.formats.columnar.records import I64
+from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.stream_apps.pipelines.aggregates import Mean, TimeWeightedMean
 from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates

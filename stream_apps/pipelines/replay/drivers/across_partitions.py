@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask, Spans
+from fluvial.formats.columnar.records import I64, Mask, Spans
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME, UNKNOWN
 from fluvial.stream_apps.pipelines.engine.rows import Rows

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.columnar.records import I64
-from fluvial.columnar.strings import joined
+from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.strings import joined
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.engine.rows import Rows, concat_rows
 from fluvial.stream_apps.pipelines.replay.drivers.baselines import Baselines

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask, is_null
+from fluvial.formats.columnar.records import I64, Mask, is_null
 from fluvial.stream_apps.pipelines.engine.layout import FOREVER, grown
 from fluvial.stream_apps.pipelines.engine.rows import Rows
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 

@@ -5,7 +5,7 @@ A keyed tick does not reach a forgotten key. That worker may have a window open 
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Spans
+from fluvial.formats.columnar.records import I64, Spans
 from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.stream_apps.pipelines.operators.windows.forgetting import ForgettingOffsets, KeyForgetting

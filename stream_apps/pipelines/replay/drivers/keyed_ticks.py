@@ -5,7 +5,7 @@ Such a tick only advances the keys that are known, and the worker may know a key
 
 import numpy as np
 
-from fluvial.columnar.keys import key_spans
+from fluvial.formats.columnar.keys import key_spans
 from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, StageBatch
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation

@@ -4,7 +4,7 @@ A row of a higher generation would stay in the table, whatever newer events foll
 and the offset of their event.
 """
 
-from fluvial.columnar.strings import joined
+from fluvial.formats.columnar.strings import joined
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.replay.drivers.base import Driver
 from fluvial.stream_apps.pipelines.replay.drivers.task import ReplayCounts, ReplayedRows

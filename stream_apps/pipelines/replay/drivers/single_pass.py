@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from fluvial.columnar.records import I64, Spans
+from fluvial.formats.columnar.records import I64, Spans
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.engine.rows import Rows, concat_rows
 from fluvial.stream_apps.pipelines.replay.drivers.base import Driver

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-from fluvial.columnar.records import Column, Spans
+from fluvial.formats.columnar.records import Column, Spans
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.stream_apps.pipelines.operators.windows.forgetting import ForgettingOffsets
 from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import without_lateness

@@ -4,8 +4,8 @@ from typing import NamedTuple
 
 import numpy as np
 
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.engine.rows import Rows, concat_rows
 from fluvial.stream_apps.pipelines.repair.ranges import find

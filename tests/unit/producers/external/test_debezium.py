@@ -15,9 +15,9 @@ import pytest
 from google.protobuf import message_factory
 
 from fluvial import Declaration
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import StaticSchemas
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.change_inference import suggest_change_table
 from fluvial.producers.external.conversion import Converter

@@ -13,7 +13,7 @@ import pytest
 from google.protobuf import json_format, message_factory
 
 from fluvial import External
-from fluvial.avro.schema import StaticSchemas, UnknownSchemaError, frame
+from fluvial.formats.avro.schema import StaticSchemas, UnknownSchemaError, frame
 from fluvial.producers.external.avro_format import AvroFormat
 from fluvial.producers.external.protobuf_format import ProtobufFormat
 from fluvial.transport.messages import PlainRecord

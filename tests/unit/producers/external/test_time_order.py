@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.producers.external import time_order
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.producers.external.time_order import Portion, TimeOrder

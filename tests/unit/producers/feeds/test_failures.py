@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from fluvial.avro.schema import load_schema
+from fluvial.formats.avro.schema import load_schema
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PrivacyRules, PseudonymKey, topic_privacy_rules
 from fluvial.producers.feeds import sources

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from fluvial import Declaration
-from fluvial.avro.schema import read_datum
 from fluvial.errors import SettingsError
+from fluvial.formats.avro.schema import read_datum
 from fluvial.plan.graph import Catalog
 from fluvial.producers.feeds.connector import FeedConnector
 from fluvial.producers.feeds.messages import POSTS, parse_jetstream, parse_mastodon

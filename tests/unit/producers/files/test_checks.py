@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner, Result
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import load_schema
 from fluvial.cli import build_app
-from fluvial.columnar.records import Spans
 from fluvial.declare.durations import MINUTE_MS
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.columnar.records import Spans
 from fluvial.plan.plans import plan_topics
 from fluvial.producers.convert.privacy import PseudonymKey, privacy_rules
 from fluvial.producers.files.events import EventEncoder

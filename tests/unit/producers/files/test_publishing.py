@@ -9,14 +9,14 @@ import numpy as np
 import pytest
 from typer.testing import CliRunner
 
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import load_schema
 from fluvial.cli import build_app
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import Spans
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.tables import Table
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import Spans
 from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import completing_pipelines, event_topic
 from fluvial.producers.files.events import EventEncoder

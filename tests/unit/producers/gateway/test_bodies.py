@@ -13,7 +13,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from fluvial.avro.schema import load_schema
+from fluvial.formats.avro.schema import load_schema
 from fluvial.producers.gateway.bodies import PARSERS, _lines, decompress_body, parse_body
 from fluvial.producers.gateway.ingest import BatchRejectedError
 from fluvial.producers.gateway.senml import parse_senml

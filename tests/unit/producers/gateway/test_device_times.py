@@ -16,7 +16,7 @@ from fluvial.producers.gateway.mqtt_routes import parse_routes
 from fluvial.producers.gateway.sparkplug import SparkplugDecoder
 from fluvial.producers.gateway.validation import UNSET_CLOCK_MS, EpochMs
 from fluvial.schemas import sparkplug_pb2
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import (
     NOW_MS,
     READINGS,

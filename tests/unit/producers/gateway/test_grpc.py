@@ -14,7 +14,7 @@ from fluvial.producers.gateway.grpc_service import BATCH_BYTES, grpc_server, set
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, HeldPublisher, ingest_service
 from support.transport import eventually
 

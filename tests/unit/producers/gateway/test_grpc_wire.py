@@ -16,8 +16,8 @@ from fluvial.producers.gateway.grpc_service import BATCH_BYTES, _batch_check
 from fluvial.producers.gateway.ingest import BatchRejectedError
 from fluvial.schemas import ingest_pb2 as pb
 from fluvial.schemas import ingest_pb2_grpc
+from fluvial.serving.web.keys import Grant
 from fluvial.settings import GatewaySettings
-from fluvial.web.keys import Grant
 from support.gateway_endpoints import channel, endpoints
 from support.gateway_ingest import NOW_MS, HeldPublisher, ingest_service
 from support.transport import eventually

@@ -12,9 +12,9 @@ import pytest
 from jsonschema import Draft7Validator
 from openapi_spec_validator import validate
 
-from fluvial.avro.schema import load_schema
+from fluvial.formats.avro.schema import load_schema
 from fluvial.producers.gateway.http_app import IdempotencyCache, api_description, http_app
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import HeldPublisher, http_client, ingest_service, reading
 from support.transport import eventually
 

@@ -12,7 +12,7 @@ import pytest
 
 from fluvial.producers.gateway.influx import parse_points, to_readings
 from fluvial.producers.gateway.validation import UnparsedEvent
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, READINGS, HeldPublisher, http_client, published_readings
 from support.importing import DATA
 

@@ -11,9 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas, read_datum
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import StaticSchemas, read_datum
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.gateway.bodies import _lines, parse_body
 from fluvial.producers.gateway.ingest import SMALL_BATCH_EVENTS

@@ -10,8 +10,8 @@ from typing import Any
 import paho.mqtt.client as paho
 import pytest
 
-from fluvial.avro.schema import load_schema, read_datum
 from fluvial.errors import FluvialError
+from fluvial.formats.avro.schema import load_schema, read_datum
 from fluvial.producers.gateway.metrics import BridgeCounts
 from fluvial.producers.gateway.mqtt import MqttBridge, SubscriptionFile
 from fluvial.producers.gateway.mqtt_routes import MqttRoute

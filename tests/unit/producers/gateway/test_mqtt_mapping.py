@@ -16,7 +16,7 @@ from fluvial.producers.convert.mapping import PayloadMapping, load_mappings
 from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.mqtt_routes import MqttRoute, parse_events, parse_routes
 from fluvial.producers.gateway.validation import UnparsedEvent
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import NOW_MS, HeldPublisher, event_validator, ingest_service, published_readings
 
 FIELDS = {"iot.readings": ["sensor_id", "site", "metric", "event_time", "value", "unit", "sequence"]}

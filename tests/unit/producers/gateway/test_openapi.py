@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from fluvial.producers.gateway.http_app import http_app
-from fluvial.web.keys import Grant
+from fluvial.serving.web.keys import Grant
 from support.gateway_ingest import HeldPublisher, ingest_service
 
 pytestmark = pytest.mark.slow

@@ -9,9 +9,9 @@ from typing import Any
 import fastavro
 import pytest
 
-from fluvial.avro.registry import Registry
-from fluvial.avro.schema import load_schema
 from fluvial.errors import SettingsError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.avro.schema import load_schema
 from fluvial.producers.convert.privacy import PseudonymKey, check_private_fields, privacy_rules, pseudonym_keys
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.gateway.validation import ValidatedBatch, event_validators, frame_events

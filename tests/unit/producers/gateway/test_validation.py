@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.avro.schema import load_schema
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.records import Doubles, Spans
+from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.records import Doubles, Spans
 from fluvial.producers.event_topics import EventField
 from fluvial.producers.files.rejections import InvalidRows
 from fluvial.producers.gateway.mqtt_delivery import MqttMessage

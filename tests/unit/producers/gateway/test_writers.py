@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from fluvial.avro.schema import RegistryUnavailableError, load_schema
+from fluvial.formats.avro.schema import RegistryUnavailableError, load_schema
 from fluvial.producers.gateway import validation
 from fluvial.producers.gateway.ingest import BatchRejectedError, IngestService
 from fluvial.producers.gateway.validation import (
@@ -18,7 +18,7 @@ from fluvial.producers.gateway.validation import (
     ValidatedBatch,
     frame_events,
 )
-from fluvial.web.keys import ANONYMOUS
+from fluvial.serving.web.keys import ANONYMOUS
 from support.gateway_ingest import READINGS, HeldPublisher, event_validator, ingest_service, reading
 from support.transport import eventually
 

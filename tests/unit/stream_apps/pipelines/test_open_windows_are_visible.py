@@ -10,7 +10,7 @@ import pytest
 from fluvial import Count, Declaration, Distinct, Hopping, Increase, Mean, Pipeline, Session, Sum, Top, Tumbling
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS
 from fluvial.declare.topics import READINGS
-from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.pipelines.plan.fingerprints import pipeline_fingerprint

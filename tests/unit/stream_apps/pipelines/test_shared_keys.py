@@ -6,9 +6,9 @@ from typing import Any
 import pytest
 
 from fluvial import Count, Declaration, Pipeline, Tumbling
-from fluvial.columnar.hashing import Interner
 from fluvial.declare.durations import HOUR_MS
 from fluvial.declare.topics import READINGS
+from fluvial.formats.columnar.hashing import Interner
 from support.repairs import SteppedWorker
 
 SENSORS = Pipeline(READINGS, key="sensor_id", window=Tumbling(HOUR_MS), aggregates={"n": Count()}, table="sensors")

@@ -10,11 +10,11 @@ import numpy as np
 import pytest
 
 from fluvial import Count, Declaration, Increase, Pipeline, Quantile, Session, Sum
-from fluvial.columnar.columns import longs, repeat_text
-from fluvial.columnar.keys import as_key_text
-from fluvial.columnar.records import I64, Doubles, EventColumns
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS
 from fluvial.declare.topics import READINGS
+from fluvial.formats.columnar.columns import longs, repeat_text
+from fluvial.formats.columnar.keys import as_key_text
+from fluvial.formats.columnar.records import I64, Doubles, EventColumns
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput

@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 
 from fluvial import Declaration
-from fluvial.api.access import series_by_id
 from fluvial.errors import PipelineError
 from fluvial.plan.graph import Catalog
+from fluvial.serving.api.access import series_by_id
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.views.alert_timing import AlertTimer
 from fluvial.stream_apps.views.marks import AlertMark

@@ -1,11 +1,11 @@
 """What services need for views, and what they report about them."""
 
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import DatumWriter, StaticSchemas
 from fluvial.declare.declaration import Declaration
 from fluvial.diagnostics.metrics import VIEW_FAILURES, VIEW_LAG, MetricSpec
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
+from fluvial.operations.provision.rights import service_rights
 from fluvial.plan.graph import Catalog
-from fluvial.provision.rights import service_rights
 from fluvial.run.ticker import live_topics
 from fluvial.settings import settings_from
 from fluvial.stream_apps.operators.flush import Flush, FlushReason

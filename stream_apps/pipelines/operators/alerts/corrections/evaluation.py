@@ -6,8 +6,8 @@ from typing import NamedTuple, Protocol
 
 import numpy as np
 
-from fluvial.columnar.records import EARLIEST_MS, F64, I64, Mask
 from fluvial.declare.durations import DAY_MS
+from fluvial.formats.columnar.records import EARLIEST_MS, F64, I64, Mask
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import Answer

@@ -14,10 +14,10 @@ from typing import Any
 
 import numpy as np
 
-from fluvial.columnar.columns import spans_from_strings
-from fluvial.columnar.hashing import hash_spans
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.records import EARLIEST_MS, I64, Column, Longs, RecordColumns, Spans
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.formats.columnar.hashing import hash_spans
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column, Longs, RecordColumns, Spans
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.declare.alert_rules import Silence
@@ -82,7 +82,7 @@ Message = Request | Answer
 
 
 def key_hashes(key_columns: Sequence[Spans]) -> I64:
-    """Return a hash of each key; the columns are those of `fluvial.columnar.keys.key_spans`."""
+    """Return a hash of each key; the columns are those of `fluvial.formats.columnar.keys.key_spans`."""
     hashes = np.zeros(len(key_columns[0]), np.uint64)
     for column in key_columns:
         hashes = hashes * _ODD + hash_spans(column)

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import as_records, as_words
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.record_arrays import as_records, as_words
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME, fields
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import Answer
 from fluvial.stream_apps.pipelines.operators.alerts.kernels import FinalRows, Rule, RuleState

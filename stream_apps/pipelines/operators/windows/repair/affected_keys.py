@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import Mask, RecordColumns
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import Mask, RecordColumns
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.operators.windows.repair.job import WindowJob
 from fluvial.stream_apps.pipelines.operators.windows.repair.pending import (

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.record_arrays import Table, as_records, as_words
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.record_arrays import Table, as_records, as_words
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.pipelines.engine.accumulators.ordered import OrderedAccumulator
 from fluvial.stream_apps.pipelines.engine.layout import fields

@@ -4,10 +4,10 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.pipelines.operators.selection import Selection
 from fluvial.stream_apps.pipelines.operators.windows.repair.lookup_changes import EnrichmentHistory

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table
+from fluvial.formats.columnar.record_arrays import Table
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, load_table, store_table
 from fluvial.stream_apps.operators.batch import StageBatch, take_batch
 from fluvial.stream_apps.pipelines.engine.layout import fields

@@ -2,8 +2,8 @@
 
 import numpy as np
 
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.pipelines.engine.session_windows import SessionWindows
 from fluvial.stream_apps.pipelines.engine.windows import Aggregated

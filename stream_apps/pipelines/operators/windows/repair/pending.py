@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64
 from fluvial.stream_apps.checkpoints.snapshots import stored_field
 from fluvial.stream_apps.pipelines.declare.windows import Window
 from fluvial.stream_apps.pipelines.engine.layout import fields

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Column, Longs, is_null
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Column, Longs, is_null
 from fluvial.stream_apps.pipelines.aggregates import OrderedAggregate
 from fluvial.stream_apps.pipelines.engine.rows import Rows
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

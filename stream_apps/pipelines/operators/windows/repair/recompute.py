@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
-from fluvial.columnar.columns import longs, values_of
-from fluvial.columnar.keys import key_spans, parse_integers
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Column, Mask, RecordColumns
+from fluvial.formats.columnar.columns import longs, values_of
+from fluvial.formats.columnar.keys import key_spans, parse_integers
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Column, Mask, RecordColumns
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch, take_batch
 from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
 from fluvial.stream_apps.pipelines.engine.rows import Rows

@@ -9,8 +9,8 @@ With a gap of 10, the times 0, 5, 20, 25, 12 in this order have the possible sta
 
 import numpy as np
 
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Mask
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.pipelines.engine.layout import fields
 from fluvial.stream_apps.pipelines.repair.ranges import ENDLESS, KeyRanges, combine
 

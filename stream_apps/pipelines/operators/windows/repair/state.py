@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
-from fluvial.columnar.columns import values_of
-from fluvial.columnar.keys import key_spans
-from fluvial.columnar.record_arrays import Table
-from fluvial.columnar.records import I64, Column, Mask, RecordColumns
+from fluvial.formats.columnar.columns import values_of
+from fluvial.formats.columnar.keys import key_spans
+from fluvial.formats.columnar.record_arrays import Table
+from fluvial.formats.columnar.records import I64, Column, Mask, RecordColumns
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, field_names, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.pipelines.engine.layout import grown

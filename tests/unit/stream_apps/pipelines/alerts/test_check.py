@@ -8,7 +8,7 @@ import pytest
 
 from fluvial.declare.declaration import Declaration
 from fluvial.plan.graph import Catalog
-from fluvial.query import TimeRange
+from fluvial.serving.query import TimeRange
 from fluvial.stream_apps.pipelines.alerts import check
 from fluvial.stream_apps.pipelines.alerts.check import _SeriesOrigin, check_alerts
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Threshold

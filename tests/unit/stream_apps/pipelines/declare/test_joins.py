@@ -6,9 +6,9 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Count, Declaration, Join, Latest, Rekey, Sum
-from fluvial.correct.erase.topics import searched_topics
-from fluvial.correct.rebuild.reach import Cut, horizon_of
 from fluvial.errors import FluvialError
+from fluvial.operations.erase.topics import searched_topics
+from fluvial.operations.rebuild.reach import Cut, horizon_of
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.pipelines.plan.descriptions import declaration_digest

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 
 from fluvial import Calendar, Declaration, Hopping, Pipeline, Rekey, Session, Tumbling
-from fluvial.columnar.records import EARLIEST_MS
 from fluvial.declare import calendars
 from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
 from fluvial.errors import PipelineError
+from fluvial.formats.columnar.records import EARLIEST_MS
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.pipelines.declare import windows
 from fluvial.stream_apps.pipelines.declare.windows import Window

@@ -6,11 +6,11 @@ from typing import Any
 import pytest
 
 from fluvial import Computed, Count, Declaration, Latest, Lookup, Pipeline, Sum, Tumbling, testing
-from fluvial.correct.rebuild.compare import describe_changes
 from fluvial.errors import FluvialError
+from fluvial.operations.provision.rights import service_rights
+from fluvial.operations.provision.topics import topic_specs
+from fluvial.operations.rebuild.compare import describe_changes
 from fluvial.plan.graph import Catalog
-from fluvial.provision.rights import service_rights
-from fluvial.provision.topics import topic_specs
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.plan.descriptions import describe_pipeline
 from support.lookups import METERS, PRICES, READING, READINGS, ZONES, declare

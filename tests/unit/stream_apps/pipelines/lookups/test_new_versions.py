@@ -12,9 +12,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from fluvial import Lookup, Pipeline, Tumbling
-from fluvial.avro.schema import DatumWriter, StaticSchemas, read_datum
 from fluvial.errors import FluvialError
-from fluvial.output import tabular
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas, read_datum
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, stored_ids
 from fluvial.producers.files.formats import ReadOptions, open_sources
@@ -24,12 +23,13 @@ from fluvial.producers.gateway.http_app import http_app
 from fluvial.producers.gateway.ingest import IngestService
 from fluvial.producers.gateway.lookups import VersionValidator
 from fluvial.producers.lookup_versions import version_privacy
+from fluvial.serving.output import tabular
+from fluvial.serving.web.keys import Grant
 from fluvial.settings import GatewaySettings
 from fluvial.stream_apps.pipelines.lookups.new_versions import FileRules, parse_version, read_files
 from fluvial.stream_apps.pipelines.lookups.storing import compare_versions
 from fluvial.stream_apps.pipelines.lookups.versions import effective_versions, valid_at, versions_schema
 from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
-from fluvial.web.keys import Grant
 from support.gateway_ingest import NOW_MS, HeldPublisher
 from support.lookups import READINGS, declare
 

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fluvial import Lookup
-from fluvial.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.stream_apps.pipelines.operators.lookup import table as lookup_table
 from fluvial.stream_apps.pipelines.operators.lookup.table import NO_VERSION, LookupTable
 

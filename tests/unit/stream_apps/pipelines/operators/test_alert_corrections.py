@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from fluvial.avro.schema import StaticSchemas
-from fluvial.columnar.columns import longs, spans_from_strings
-from fluvial.correct.erase.topics import RecordMatcher, Subject, searched_topics
 from fluvial.declare.declaration import Declaration
 from fluvial.declare.durations import DAY_MS, HOUR_MS
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.columnar.columns import longs, spans_from_strings
+from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Threshold, ZScore
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline

@@ -12,10 +12,10 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from fluvial.columnar.columns import doubles, longs, spans_from_strings
-from fluvial.columnar.records import EventColumns, Spans
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import CheckpointError, PipelineError
+from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.formats.columnar.records import EventColumns, Spans
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 
 from fluvial import Computed, Table, Tumbling
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import DatumWriter, StaticSchemas
-from fluvial.columnar.columns import doubles, longs, spans_from_strings
-from fluvial.columnar.records import EventColumns, RecordColumns
 from fluvial.errors import CheckpointError, PipelineError, SchemaError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
+from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
+from fluvial.formats.columnar.records import EventColumns, RecordColumns
+from fluvial.operations.provision.tables import table_spec
 from fluvial.plan.plans import plan_topics
-from fluvial.provision.tables import table_spec
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
 from fluvial.stream_apps.operators.protocol import StageOutput

@@ -7,12 +7,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from fluvial.declare.tables import Table
+from fluvial.operations.audit.options import WindowStarts
 from fluvial.stream_apps.pipelines.declare.windows import Session, Tumbling
 from fluvial.stream_apps.pipelines.oracle.comparison import OFFSET_BITS, AuditContext, FoundRow, TableComparison
 from fluvial.stream_apps.pipelines.oracle.oracle import Row, run
 from fluvial.stream_apps.pipelines.oracle.recompute import Recompute, Sample, every_key
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.verify.audit.options import WindowStarts
 from support.logs import Log, logs
 
 STAMPED = ("count", "duplicates", "final", "source_offset")

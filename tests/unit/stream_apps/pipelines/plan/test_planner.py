@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from fluvial import Computed, Declaration, Hopping, Pipeline, Rekey, Session, Table, Topic, Tumbling
-from fluvial.api.access import series_by_id
 from fluvial.errors import FluvialError, PipelineError, SettingsError
+from fluvial.operations.provision.deployment import declared_migrations
+from fluvial.operations.provision.tables import created_tables
 from fluvial.plan.graph import Catalog
 from fluvial.producers.event_topics import event_topic
-from fluvial.provision.deployment import declared_migrations
-from fluvial.provision.tables import created_tables
+from fluvial.serving.api.access import series_by_id
 from fluvial.settings import KafkaSettings, Settings, WorkerSettings
 from fluvial.stream_apps import shipped
 from fluvial.stream_apps.loading import load_catalog

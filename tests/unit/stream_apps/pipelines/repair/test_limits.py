@@ -28,9 +28,9 @@ from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.topics import READINGS
 from fluvial.diagnostics.metrics import REPAIR_PENDING, REPAIRS
 from fluvial.errors import PipelineError
-from fluvial.parsing.timestamps import ms_from_datetime
+from fluvial.formats.parsing.timestamps import ms_from_datetime
+from fluvial.operations.provision.topics import topic_specs
 from fluvial.plan.graph import Catalog
-from fluvial.provision.topics import topic_specs
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput

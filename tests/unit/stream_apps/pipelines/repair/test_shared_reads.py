@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from fluvial.columnar.records import RecordColumns
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.stream_apps.pipelines.operators.windows.repair.pending import blank_entries
 from fluvial.stream_apps.pipelines.repair.protocol import Outcome
 from fluvial.stream_apps.pipelines.repair.shared_reads import share_reads

@@ -10,14 +10,14 @@ from typing import Any
 import numpy as np
 import pytest
 
-from fluvial.archive.reader import archived_bounds, archived_files, read_archive
-from fluvial.archive.writer import PartitionWriter
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.schema import DatumWriter, StaticSchemas, load_schema
-from fluvial.columnar.records import RecordColumns
-from fluvial.log.sources import ArchiveSource, LogExtent
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import DatumWriter, StaticSchemas, load_schema
+from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.storage.archive.reader import archived_bounds, archived_files, read_archive
+from fluvial.storage.archive.writer import PartitionWriter
+from fluvial.storage.log.sources import ArchiveSource, LogExtent
 from fluvial.stream_apps.pipelines.replay.events import PartitionReader
 from fluvial.stream_apps.pipelines.replay.groups import new_drivers
 from fluvial.stream_apps.pipelines.replay.passes import LogPasses, ReadBatches

@@ -15,13 +15,13 @@ import pytest
 from typer.testing import CliRunner
 
 from fluvial.cli import build_app
-from fluvial.columnar.columns import spans_from_strings
 from fluvial.errors import TransportError
-from fluvial.log.replays import ReplayError, ReplayRecord, ReplayRecords, hiding_replay
-from fluvial.log.sources import LogExtent
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.plan.graph import Catalog
-from fluvial.query import QueryTable
+from fluvial.serving.query import QueryTable
 from fluvial.settings import Settings
+from fluvial.storage.log.replays import ReplayError, ReplayRecord, ReplayRecords, hiding_replay
+from fluvial.storage.log.sources import LogExtent
 from fluvial.stream_apps.pipelines.replay.comparison import compare_rows, primary_key
 from fluvial.stream_apps.pipelines.replay.drivers.task import ReplayCounts, ReplayedRows
 from fluvial.stream_apps.pipelines.replay.groups import partition_groups

@@ -3,10 +3,10 @@
 import pyarrow as pa
 
 from fluvial import Declaration
+from fluvial.operations.audit.options import RowSelection, WindowStarts
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.views.audit.comparison import ViewComparison
 from fluvial.stream_apps.views.plan.database import open_database
-from fluvial.verify.audit.options import RowSelection, WindowStarts
 
 ORDERS = "CREATE TABLE orders (id BIGINT PRIMARY KEY, key VARCHAR, amount DOUBLE);"
 TOTALS = "SELECT key, sum(amount) AS total FROM orders GROUP BY ALL"

@@ -5,7 +5,7 @@ import math
 import pyarrow as pa
 import pytest
 
-from fluvial.avro.sql_types import TOMBSTONE
+from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from support.dataflows import reference_database

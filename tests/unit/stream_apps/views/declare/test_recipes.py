@@ -9,8 +9,8 @@ import pyarrow.csv
 import pytest
 
 from fluvial import Declaration, testing
-from fluvial.output.tabular import align_columns
 from fluvial.plan.graph import Catalog
+from fluvial.serving.output.tabular import align_columns
 
 PAGE = Path(__file__).parents[5] / "docs" / "recipes.md"
 SECTIONS = PAGE.read_text(encoding="utf-8").split("\n## ")[1:]

@@ -5,7 +5,7 @@ from functools import partial
 import pyarrow as pa
 import pytest
 
-from fluvial.sql import sandbox_process
+from fluvial.serving.sql import sandbox_process
 from fluvial.stream_apps.views.plan import database as view_database
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from fluvial.cassandra.names import protect_name
+from fluvial.storage.cassandra.names import protect_name
 
 
 @pytest.mark.parametrize(

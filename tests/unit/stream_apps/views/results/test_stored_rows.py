@@ -4,10 +4,10 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.avro.encoder import Encoder
-from fluvial.columnar.arrow import KeyTextError
 from fluvial.declare.declaration import Declaration
 from fluvial.errors import PipelineError
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.operators.protocol import ViewChanges
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View

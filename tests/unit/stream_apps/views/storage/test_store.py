@@ -7,8 +7,8 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.columnar.columns import longs, spans_from_strings
-from fluvial.columnar.records import EventColumns
+from fluvial.formats.columnar.columns import longs, spans_from_strings
+from fluvial.formats.columnar.records import EventColumns
 from fluvial.stream_apps.views import shuffle
 from fluvial.stream_apps.views.nodes.reach import find_needed
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN, Access, Reach

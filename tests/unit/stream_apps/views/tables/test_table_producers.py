@@ -12,15 +12,14 @@ import pytest
 from typer.testing import CliRunner
 
 from fluvial import Declaration, External
-from fluvial.archive.events import event_row_format
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas
-from fluvial.avro.sql_types import TOMBSTONE
 from fluvial.cli import build_app
 from fluvial.cli.infer import sql_text
 from fluvial.cli.publish import _parse_event
 from fluvial.client.outbox import _json
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.avro.sql_types import TOMBSTONE
 from fluvial.library.events import InvalidEventsError, encode_events, encode_table_rows
 from fluvial.producers.event_topics import EventTopic
 from fluvial.producers.external.avro_format import AvroFormat
@@ -34,6 +33,7 @@ from fluvial.producers.files.input_files import input_files
 from fluvial.producers.gateway.bodies import _lines
 from fluvial.producers.gateway.validation import EventValidator
 from fluvial.run.importing import import_plan
+from fluvial.storage.archive.events import event_row_format
 from fluvial.stream_apps.views.declare.definitions import SqlColumn
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 from support.table_rows import COLUMNS, EVENT_TIME, MOMENT, ROWS, decode, records_of, rows_of, table_of, write

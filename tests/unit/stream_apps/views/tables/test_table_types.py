@@ -10,12 +10,12 @@ import pyarrow as pa
 import pytest
 
 from fluvial import Count, Declaration, Pipeline, Sum, Tumbling
-from fluvial.avro.decoder import Decoder
-from fluvial.avro.encoder import Encoder
-from fluvial.avro.schema import StaticSchemas
-from fluvial.avro.sql_types import TOMBSTONE, parse_sql_type
-from fluvial.avro.tables import TableRules
 from fluvial.errors import SchemaError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.encoder import Encoder
+from fluvial.formats.avro.schema import StaticSchemas
+from fluvial.formats.avro.sql_types import TOMBSTONE, parse_sql_type
+from fluvial.formats.avro.tables import TableRules
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.declare.definitions import SqlColumn

@@ -8,8 +8,8 @@ import pytest
 from fluvial import Join, Sum
 from fluvial.cli.audit import _table
 from fluvial.cli.explain import _topic_lines, describe_graph
+from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.plan.graph import Catalog
-from fluvial.verify.audit.ledger import LedgerLine
 from support import joins
 from support.joins import HOUR, MINUTE, ORDERS, PAID, PAYMENTS, START, STORE_HOUR, WITHIN_MS, declare, order, payment
 from support.repairs import SteppedWorker

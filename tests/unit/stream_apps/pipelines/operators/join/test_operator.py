@@ -9,8 +9,8 @@ import pytest
 from faust.types import TP
 
 from fluvial import Count, Declaration, Join, Sum, testing
-from fluvial.avro.schema import read_datum
-from fluvial.columnar.columns import spans_from_strings
+from fluvial.formats.avro.schema import read_datum
+from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import closing_instant
 from fluvial.stream_apps.encoding import encode_output

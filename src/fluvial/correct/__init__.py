@@ -1,1 +1,0 @@
-"""Commands that correct stored results: replay, rebuild and erase."""

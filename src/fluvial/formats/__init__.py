@@ -1,0 +1,1 @@
+"""Avro, columns and Arrow, and the texts that users type."""

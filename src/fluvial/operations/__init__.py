@@ -1,0 +1,1 @@
+"""What operators do: provision, apply, erase, audit, monitor, and run a local cluster."""

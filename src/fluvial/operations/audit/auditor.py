@@ -1,0 +1,676 @@
+"""Audits: comparing the ledger with the log, and the rows with recomputed ones.
+
+Rows are read at a consistency level, or from each replica separately.
+"""
+
+import asyncio
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import date
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any
+
+from cassandra import ConsistencyLevel, InvalidRequest
+from cassandra.query import SimpleStatement
+
+from fluvial.declare.topics import DEAD_LETTER_SUFFIX
+from fluvial.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
+from fluvial.errors import AuditError
+from fluvial.formats.columnar.records import EVERY_PARTITION
+from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.operations.audit.ledger import (
+    AuditedLine,
+    LedgerLine,
+    LogAccount,
+    check_account,
+    compare_with_oracle,
+    read_ledger,
+)
+from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
+from fluvial.operations.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import TopicPlan, event_topics_of, plan_topics
+from fluvial.settings import CassandraSettings, Settings
+from fluvial.storage.cassandra import DRIVER_ERRORS, connected
+from fluvial.storage.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
+from fluvial.stream_apps.pipelines.audit.log import AuditReader, Recomputed, SideTopicOffsets, SourceRecompute
+from fluvial.stream_apps.pipelines.oracle.comparison import (
+    NODE_LOCAL,
+    AuditContext,
+    FoundRow,
+    Identity,
+    Outcome,
+    RowDifference,
+    TableComparison,
+    TableReader,
+    plain,
+)
+from fluvial.stream_apps.pipelines.oracle.from_kafka import parse
+from fluvial.stream_apps.pipelines.oracle.split_windows import CombiningReplay, WindowPart
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.placement import key_fields
+from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
+from fluvial.stream_apps.views.audit.results import AuditedView
+from fluvial.transport.admin import partition_counts
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
+
+if TYPE_CHECKING:
+    from fluvial.operations.audit.copies import AuditedCopy
+
+DAY_MS = 86_400_000
+MONTH_MS = 31 * DAY_MS
+NODE_TIMEOUT_SECONDS = 10.0
+RETRY_SECONDS = 0.2
+
+LEDGER = ("records", "ticks", "aggregated", "duplicates", "late", "dead_lettered", "filtered")
+# Uncommitted rows are kept in memory.
+MAX_UNWRITTEN_ROWS = 1_000_000
+
+
+@dataclass(frozen=True, slots=True)
+class ReadView:
+    """From where a table is read. ``host`` None is any node; ``alone`` means that the host cannot forward the read."""
+
+    name: str
+    consistency: int
+    host: Any = None
+    alone: bool = False
+
+
+def views(session: Any, cassandra: CassandraSettings, *, consistency: str, replicas: bool) -> list[ReadView]:
+    """Return the views to read: one for a consistency level, or one for each node of the data centre.
+
+    A node is read at NODE_LOCAL if it supports that, otherwise at LOCAL_ONE, which it may forward to another node.
+
+    Raises:
+        AuditError: a node does not answer.
+    """
+    if not replicas:
+        return [ReadView(consistency, ConsistencyLevel.name_to_value[consistency])]
+    hosts = [h for h in session.cluster.metadata.all_hosts() if h.datacenter == cassandra.local_datacenter]
+    return [_view(session, host) for host in sorted(hosts, key=lambda h: str(h.address))]
+
+
+def _view(session: Any, host: Any) -> ReadView:
+    # The query only shows whether the node supports this consistency level: system tables are always local.
+    probe = SimpleStatement("SELECT key FROM system.local", consistency_level=NODE_LOCAL)
+    deadline = time.monotonic() + NODE_TIMEOUT_SECONDS
+    while True:
+        try:
+            session.execute(probe, host=host, timeout=NODE_TIMEOUT_SECONDS)
+            return ReadView(str(host.address), NODE_LOCAL, host, alone=True)
+        except InvalidRequest:
+            return ReadView(str(host.address), ConsistencyLevel.LOCAL_ONE, host)
+        except DRIVER_ERRORS as e:
+            # A new session connects to one node first, and to the others in the background.
+            if time.monotonic() > deadline:
+                raise AuditError(
+                    f"Cassandra node {host.address} does not answer: {e}",
+                    hint="start the node (`fluvial status` lists all), or omit --replicas",
+                ) from None
+            time.sleep(RETRY_SECONDS)
+
+
+class AuditedTable:
+    """A pipeline's table, read through one view.
+
+    Raises:
+        AuditError: the table does not exist.
+    """
+
+    def __init__(self, session: Any, keyspace: str, pipeline: PlannedPipeline, view: ReadView) -> None:
+        self._session = session
+        self._keyspace = keyspace
+        self._pipeline = pipeline
+        self._view = view
+        try:
+            self._reader = TableReader(
+                session, keyspace, pipeline.table.name, consistency=view.consistency, host=view.host
+            )
+        except LookupError:
+            raise AuditError(
+                f"table {keyspace}.{pipeline.table.name} does not exist", hint="run `fluvial init`"
+            ) from None
+        self._everywhere = view.host is None or self._has_all()
+
+    def rows(self, selection: RowSelection, recomputed: Recomputed) -> Iterator[FoundRow]:
+        """Yield the rows of the selected keys, from the partitions that can have selected windows.
+
+        Raises:
+            AuditError: Cassandra does not answer, or too few of its nodes.
+        """
+        sample, key = recomputed.sample, self._pipeline.key
+        try:
+            for found in self._candidates(selection, recomputed):
+                if sample is None or sample.would_hold(tuple(found.columns[name] for name in key)):
+                    yield found
+        except DRIVER_ERRORS as e:
+            raise AuditError(
+                f"cannot read {self._keyspace}.{self._pipeline.table.name} from {self._view.name}: {e}",
+                hint="check the nodes with `fluvial status`; a lower --consistency needs fewer of them",
+            ) from None
+
+    def owns(self, identity: Identity) -> bool:
+        """Return whether the view's node is a replica of a row; always True if any node may answer."""
+        if self._view.host is None or self._everywhere:
+            return True
+        metadata = self._session.cluster.metadata
+        replicas: list[Any] = metadata.get_replicas(self._keyspace, self._routing_key(identity))
+        return self._view.host in replicas
+
+    def _has_all(self) -> bool:
+        """Return whether each node of the data centre has a replica of every row."""
+        metadata, datacenter = self._session.cluster.metadata, self._view.host.datacenter
+        nodes = sum(h.datacenter == datacenter for h in metadata.all_hosts())
+        some = metadata.get_replicas(self._keyspace, b"any")
+        return bool(sum(h.datacenter == datacenter for h in some) >= nodes)
+
+    def _routing_key(self, identity: Identity) -> bytes:
+        values = dict(zip(self._pipeline.key, identity[0], strict=True))
+        if kind := self._pipeline.table.bucket:
+            values[kind] = bucket(identity[1], kind)
+        key: bytes = self._reader.prepared.bind([values[name] for name in self._reader.partition_key]).routing_key
+        return key
+
+    def _candidates(self, selection: RowSelection, recomputed: Recomputed) -> Iterator[FoundRow]:
+        if recomputed.sample is None and selection.span.begin is None and selection.span.end is None:
+            yield from self._reader.rows()
+            return
+        for partition in self._reader.partitions():
+            if self._may_hold(tuple(partition), selection, recomputed):
+                yield from self._reader.partition(tuple(partition))
+
+    def _may_hold(self, partition: tuple[Any, ...], selection: RowSelection, recomputed: Recomputed) -> bool:
+        """Return whether a partition may contain selected rows, judging by its key."""
+        named = dict(zip(self._reader.partition_key, map(plain, partition), strict=True))
+        if kind := self._pipeline.table.bucket:
+            begin, span = named.pop(kind).days_from_epoch * DAY_MS, selection.span
+            end = begin + (DAY_MS if kind == "day" else MONTH_MS)
+            if (span.end is not None and begin >= span.end) or (span.begin is not None and end <= span.begin):
+                return False
+        if recomputed.sample is None:
+            return True
+        if set(self._pipeline.key) <= named.keys():
+            return recomputed.sample.would_hold(tuple(named[name] for name in self._pipeline.key))
+        shared = [name for name in self._pipeline.key if name in named]
+        places = [self._pipeline.key.index(name) for name in shared]
+        wanted = tuple(named[name] for name in shared)
+        return any(tuple(key[i] for i in places) == wanted for key in recomputed.sample.keys)
+
+
+def bucket(start_ms: int, kind: str) -> date:
+    """Return the first day of the day or month (UTC) that contains a time."""
+    day = datetime_from_ms(start_ms).date()
+    return day if kind == "day" else day.replace(day=1)
+
+
+@dataclass(frozen=True, slots=True)
+class AuditedRows:
+    """The result of comparing a table, read as described by ``view``: rows by outcome, and the first differences.
+
+    ``keys`` is the number of sampled keys (None: all). ``generations`` counts rows that are not of the worker's
+    generation. ``split`` are the windows with events in several partitions that no replay has combined.
+    """
+
+    pipeline: str
+    view: ReadView
+    keys: int | None
+    outcomes: Mapping[Outcome, int]
+    generations: Mapping[int, int]
+    cells: int
+    problems: int
+    differences: tuple[RowDifference, ...]
+    split: Mapping[Identity, Collection[WindowPart]] = field(default_factory=dict)
+
+
+def compare_table(
+    table: AuditedTable,
+    view: ReadView,
+    selection: RowSelection,
+    recomputed: Recomputed,
+    circumstances: AuditContext,
+    limit: int,
+    meter: ProgressMeter,
+    selected: Callable[[int | None], bool],
+) -> AuditedRows:
+    """Read a table and compare it with the recomputed rows.
+
+    Rows are skipped if they are not expected and their source partition is not ``selected``.
+
+    Raises:
+        AuditError: Cassandra does not answer.
+    """
+    comparison = TableComparison(recomputed.pipeline, recomputed.parts, circumstances, limit=limit)
+    for found in table.rows(selection, recomputed):
+        identity = comparison.identity(found)
+        if identity[1] not in selection.span:
+            continue
+        meter.add()
+        if (selected(found.columns["source_partition"]) or comparison.expects(identity)) and table.owns(identity):
+            comparison.row(found)
+    comparison.finish(table.owns)
+    return AuditedRows(
+        recomputed.pipeline.name,
+        view,
+        None if recomputed.sample is None else len(recomputed.sample),
+        dict(comparison.outcomes),
+        dict(comparison.generations),
+        comparison.cells,
+        comparison.problems,
+        tuple(comparison.differences),
+        comparison.split,
+    )
+
+
+def identity_schema(pipeline: PlannedPipeline, result_schema: Mapping[str, Any]) -> Any:
+    """Return the part of a result row's schema that identifies the row, parsed for decoding."""
+    names = (*pipeline.key, "window_start")
+    fields = [f for f in result_schema["fields"] if f["name"] in names]
+    return parse({**result_schema, "fields": fields})
+
+
+def unwritten_rows(
+    log: AuditReader, pipeline: PlannedPipeline, schema: Any, behind: list[GroupPosition]
+) -> Collection[Identity]:
+    """Return the rows in the result topic that the sink has not committed yet."""
+    stretches = [GroupPosition(p.topic, p.partition, p.committed, max(p.committed, p.begin), p.end) for p in behind]
+    return {_identity(pipeline, row) for row in log.rows(stretches, schema)}
+
+
+def dead_lettered_rows(
+    log: AuditReader, pipeline: PlannedPipeline, schema: Any, dead_letters: list[GroupPosition]
+) -> Collection[Identity]:
+    """Return the rows that the sink could not write, from its dead letters."""
+    return {_identity(pipeline, row) for row in log.dead_rows(dead_letters, schema)}
+
+
+def recomputed_ledger(recomputed: Recomputed, partition: int) -> dict[str, int] | None:
+    """Return the recomputed ledger of a partition; None if only a sample of keys was processed."""
+    if recomputed.sample is not None:
+        return None
+    for part in recomputed.parts:
+        if part.partition == partition and partition not in recomputed.whole_from:
+            return {name: getattr(part.result.ledger, name) for name in LEDGER}
+    return None
+
+
+def _identity(pipeline: PlannedPipeline, row: Mapping[str, Any]) -> Identity:
+    return tuple(row[name] for name in pipeline.key), row["window_start"]
+
+
+@dataclass(frozen=True, slots=True)
+class Audit:
+    """The result of an audit. ``recomputed`` has differences to the recomputed ledger, by pipeline and partition."""
+
+    lines: tuple[AuditedLine, ...]
+    tables: tuple[AuditedRows, ...] = ()
+    recomputed: Mapping[tuple[str, int], tuple[str, ...]] = field(default_factory=dict)
+    split_topics: tuple[SplitTopic, ...] = ()
+    copies: "tuple[AuditedCopy, ...]" = ()
+    views: tuple[AuditedView, ...] = ()
+    uncompared_views: tuple[str, ...] = ()
+
+    @property
+    def undecided_views(self) -> list[str]:
+        """The views whose rows could not be verified."""
+        return [view.view for view in self.views if view.doubts]
+
+    def with_ledger_of(self, other: "Audit") -> "Audit":
+        """Return this audit with the lines and split keys of one that has not recomputed any rows."""
+        split_topics = {split.topic: split for split in (*other.split_topics, *self.split_topics)}
+        return replace(self, lines=(*self.lines, *other.lines), split_topics=tuple(split_topics.values()))
+
+    @property
+    def ok(self) -> bool:
+        """Whether no problems were found."""
+        ledgers = any(line.problems for line in self.lines) or any(self.recomputed.values())
+        differs = any(table.problems for table in self.tables) or any(copy.problems for copy in self.copies)
+        return not ledgers and not self.split_topics and not differs and not any(view.problems for view in self.views)
+
+
+class Auditor:
+    """Audits pipelines and views of a deployment. Blocking."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        catalog: Catalog,
+        names: Sequence[str],
+        report: ReportProgress,
+        partitions: range = EVERY_PARTITION,
+    ) -> None:
+        """Select pipelines: the named ones, or all that the settings run; and the partitions of their sources.
+
+        Raises:
+            PipelineError: a name is unknown.
+        """
+        self._settings = settings
+        self._catalog = catalog
+        self._report = report
+        self._partitions = partitions
+        by_name = {p.name: p for p in catalog.select(",".join(names) or settings.worker.pipelines)}
+        self._pipelines = (
+            [by_name[n] for n in dict.fromkeys(names) if n in by_name] if names else list(by_name.values())
+        )
+        self._views = catalog.select_views(",".join(names) or settings.worker.pipelines)
+        self._plans: dict[str, TopicPlan] = plan_topics(by_name.values(), views=self._views)
+        # Each topic with one of its readers. A join's audit begins with the joined events, although both sides have a ledger too.
+        self._readers = [(p.source, p.name) for p in self._pipelines]
+        self._readers += [(topic, view.name) for view in self._views for topic in view.topics.values()]
+        self._topics = list(dict.fromkeys(topic for topic, _ in self._readers))
+        self._names = ",".join(dict.fromkeys(name for _, name in self._readers))
+        self._progress = GroupProgress(settings.kafka)
+        self._log = AuditReader(settings)
+
+    @cached_property
+    def _deployment(self) -> DeploymentRecord:
+        return read_deployment(self._settings)
+
+    def audit(self, rows: RowAuditOptions | None) -> Audit:
+        """Compare the ledger with the log, copies with their sources and, if ``rows`` is given, the tables with recomputed rows.
+
+        Raises:
+            FluvialError: a server does not answer, or there is no checkpoint yet.
+        """
+        audit = self._audit_with_views(rows) if rows and self._views else self._audit_pipelines(rows)
+        views = tuple(self._audit_views(rows))
+        audited_names = {view.view for view in views}
+        uncompared = tuple(view.name for view in self._views if view.name not in audited_names)
+        return replace(audit, copies=self._audit_copies(), views=views, uncompared_views=uncompared)
+
+    def _audit_with_views(self, rows: RowAuditOptions) -> Audit:
+        audit = self._audit_part([p.name for p in self._pipelines], rows) if self._pipelines else Audit(())
+        return audit.with_ledger_of(self._audit_part([view.name for view in self._views], None))
+
+    def _audit_views(self, rows: RowAuditOptions | None) -> Iterator[AuditedView]:
+        incomplete_views = {one.view: one for one in find_incomplete_views(self._settings, self._views)}
+        for view in self._views:
+            if incomplete := incomplete_views.get(view.name):
+                doubts = tuple(f"it lacks {lack}" for lack in incomplete.lacks)
+                yield AuditedView(view.name, doubts=doubts, notes=(incomplete.hint,), is_incomplete=True)
+            # A row can depend on all partitions, so one of several divided audits compares all rows.
+            elif rows and 0 in self._partitions:
+                from fluvial.stream_apps.views.audit.auditor import ViewAuditor  # loads DuckDB
+
+                yield ViewAuditor(self._settings, self._catalog, view, rows, self._report).audit()
+
+    def _audit_part(self, names: Sequence[str], rows: RowAuditOptions | None) -> Audit:
+        return Auditor(self._settings, self._catalog, names, self._report, self._partitions)._audit_pipelines(rows)
+
+    def _audit_copies(self) -> "tuple[AuditedCopy, ...]":
+        names = {name for pipeline in self._pipelines for name in event_topics_of(pipeline, self._catalog.pipelines)}
+        topics = [topic for topic in self._catalog.external_topics() if topic.name in {*names, *self._topics}]
+        # A copy has other partitions than its source, so one of several divided audits compares all of it.
+        if not topics or 0 not in self._partitions:
+            return ()
+        from fluvial.operations.audit.copies import audit_copies  # slow to import
+
+        return tuple(audit_copies(self._settings, self._catalog, topics, self._report))
+
+    def _audit_pipelines(self, rows: RowAuditOptions | None) -> Audit:
+        if rows is None:
+            ledger, positions = self._ledger(), self._sources()
+            accounts = self._check_accounts(ledger, positions, self._count_records(ledger, positions))
+            return Audit(tuple(accounts), split_topics=self._split_topics(()))
+        if any(pipeline.join for pipeline in self._pipelines):
+            return self._audit_without_joins(rows)
+        cassandra = self._settings.cassandra
+        with connected(cassandra, "read", keyspace=cassandra.keyspace) as session:
+            # Fail early if a node does not answer: recomputing takes long.
+            looked_at = views(session, cassandra, consistency=rows.consistency, replicas=rows.replicas)
+            ledger, positions = self._ledger(), self._sources()
+            _require_together(ledger)
+            behind = self._wait_for_sink(rows.wait_seconds)
+            replays = {p.name: self._replays(session, p) for p in self._pipelines}
+            recomputed = self._recomputed(ledger, positions, rows.selection, replays)
+            tables = tuple(self._tables(session, looked_at, ledger, recomputed, behind, replays, rows))
+        covered = {(topic, partition): line.covered for (topic, partition, _), line in ledger.items()}
+        present = {
+            (p.source, part.partition, covered[p.source, part.partition]): part.result.ledger.records
+            for p, r in recomputed
+            for part in r.parts
+            if (p.source, part.partition) in covered
+        }
+        lines = tuple(self._check_accounts(ledger, positions, present))
+        return Audit(lines, tables, dict(self._ledger_differences(ledger, recomputed)), self._split_topics(tables))
+
+    def _audit_without_joins(self, rows: RowAuditOptions) -> Audit:
+        """Check only the ledger of the pipelines that join lookups: the oracle has no versions."""
+        joining, others = ([p.name for p in self._pipelines if bool(p.join) == joins] for joins in (True, False))
+        if not others:
+            raise AuditError(
+                f"the rows of {joining[0]} cannot be recomputed, because it joins a lookup",
+                hint=f"omit --recompute; `fluvial replay {joining[0]} --dry-run` compares its rows with the log",
+            )
+        recomputed = self._audit_part(others, rows)
+        counted = self._audit_part(joining, None)
+        note = "the rows of {} were not recomputed, because it joins a lookup"
+        lines = [replace(line, notes=(*line.notes, note.format(line.pipeline))) for line in counted.lines]
+        return recomputed.with_ledger_of(replace(counted, lines=tuple(lines)))
+
+    def _split_topics(self, tables: Sequence[AuditedRows]) -> tuple[SplitTopic, ...]:
+        """Return the topics with split keys that the checkpoints show, or else the recomputed windows."""
+        worker = self._settings.worker.model_copy(update={"pipelines": self._names})
+        settings = self._settings.model_copy(update={"worker": worker})
+        by_topic = {split.topic: split for split in find_split_topics(settings, self._catalog)}
+        windows = {table.pipeline: table.split for table in tables if table.split}
+        for topic, key_field in key_fields(self._catalog, self._plans).items():
+            pipelines = [p for p in self._plans[topic].pipelines if p.name in windows]
+            if pipelines and topic not in by_topic:
+                split = tuple(split_pipeline(p, key_field, windows[p.name]) for p in pipelines)
+                by_topic[topic] = SplitTopic(topic, key_field, partition_counts(settings.kafka, {topic})[topic], split)
+        return tuple(by_topic.values())
+
+    def _sources(self) -> dict[tuple[str, int], GroupPosition]:
+        return {(p.topic, p.partition): p for p in self._positions(self._topics) if p.partition in self._partitions}
+
+    def _ledger(self) -> dict[tuple[str, int, str], LedgerLine]:
+        names = self._names
+        worker = self._settings.worker.model_copy(update={"pipelines": names})
+        lines = read_ledger(self._settings.model_copy(update={"worker": worker}), self._catalog, self._partitions)
+        ledger = {(n.topic, n.partition, n.pipeline): n for n in lines if (n.topic, n.pipeline) in self._readers}
+        if not ledger and self._partitions != EVERY_PARTITION:
+            raise AuditError(
+                f"group {worker.group} has no checkpoint of {names} in these partitions",
+                hint="check --partitions; `fluvial ledger --by-partition` lists those that have one",
+            )
+        if not ledger:
+            raise AuditError(
+                f"group {worker.group} has no checkpoint of {names} in generation {worker.generation} yet",
+                hint="run `fluvial worker` or `fluvial run`; a worker writes one every few seconds",
+            )
+        return ledger
+
+    def _positions(self, topics: Iterable[str], group: str | None = None) -> list[GroupPosition]:
+        return self._progress.positions(group or self._settings.worker.group, topics)
+
+    def _count_records(
+        self, ledger: Mapping[tuple[str, int, str], LedgerLine], positions: Mapping[tuple[str, int], GroupPosition]
+    ) -> dict[tuple[str, int, int], int]:
+        stretches = {(topic, partition, line.covered) for (topic, partition, _), line in ledger.items()}
+        total = sum(max(until - positions[topic, p].begin, 0) for topic, p, until in stretches)
+        meter = ProgressMeter(self._report, "log", "offsets", total)
+        present = {}
+        for topic, p, until in sorted(stretches):
+            at = positions[topic, p]
+            present[topic, p, until] = self._log.count(topic, p, at.begin, min(until, at.end), meter)
+        meter.finish()
+        return present
+
+    def _check_accounts(
+        self,
+        ledger: Mapping[tuple[str, int, str], LedgerLine],
+        positions: Mapping[tuple[str, int], GroupPosition],
+        present: Mapping[tuple[str, int, int], int],
+    ) -> list[AuditedLine]:
+        late, dead = self._side_topics()
+        lines = []
+        for source, name in self._readers:
+            for (topic, partition), position in positions.items():
+                if topic != source:
+                    continue
+                line = ledger.get((topic, partition, name))
+                covered = line.covered if line else position.begin
+                account = LogAccount(position.begin, position.end, covered, present.get((topic, partition, covered), 0))
+                lines.append(
+                    check_account(
+                        (topic, partition, name),
+                        line,
+                        account,
+                        late[topic].count(name, partition, covered),
+                        dead[topic].count(name, partition, covered, shared=self._deployment.generation(name) > 0),
+                    )
+                )
+        return lines
+
+    def _side_topics(self) -> tuple[dict[str, SideTopicOffsets], dict[str, SideTopicOffsets]]:
+        of_late = {t: self._positions([self._plans[t].late_topic]) for t in self._topics}
+        of_dead = {t: self._positions([self._plans[t].dead_letter_topic]) for t in self._topics}
+        total = sum(p.end - p.begin for found in (*of_late.values(), *of_dead.values()) for p in found)
+        meter = ProgressMeter(self._report, "side topics", "records", total)
+        late = {t: self._log.late(self._plans[t].late_topic, of_late[t], self._deployment, meter) for t in self._topics}
+        dead = {t: self._log.dead_letters(self._plans[t], of_dead[t], meter) for t in self._topics}
+        meter.finish()
+        return late, dead
+
+    def _wait_for_sink(self, wait_seconds: float) -> dict[str, list[GroupPosition]]:
+        """Wait until the sink has written all current rows; return the partitions where it is behind, by topic."""
+        topics = [p.result_topic for p in self._pipelines]
+        patience = Patience(total_seconds=wait_seconds)
+        behind = asyncio.run(self._progress.wait_for_sink(self._settings.sink.group, topics, patience, self._report))
+        rows = sum(position.lag for position in behind)
+        if rows > MAX_UNWRITTEN_ROWS:
+            raise AuditError(
+                f"the sink is {rows:,} rows behind the result topics",
+                hint="wait until it has caught up, or increase --wait",
+            )
+        self._report(ProgressStep("sink", f"ready: {f'{rows:,} rows not written yet' if rows else 'no lag'}"))
+        return {t: [p for p in behind if p.topic == t] for t in topics}
+
+    def _replays(self, session: Any, pipeline: PlannedPipeline) -> list[ReplayRecord]:
+        """Return the replays whose rows replace the worker's."""
+        try:
+            records = ReplayRecords(session, self._settings.cassandra.keyspace).of(pipeline.name)
+        except MissingReplaysError:
+            return []  # without the table there were no replays
+        return [r for r in records if r.generation > self._deployment.generation(pipeline.name)]
+
+    def _recomputed(
+        self,
+        ledger: Mapping[tuple[str, int, str], LedgerLine],
+        positions: Mapping[tuple[str, int], GroupPosition],
+        selection: RowSelection,
+        replays: Mapping[str, Sequence[ReplayRecord]],
+    ) -> list[tuple[PlannedPipeline, Recomputed]]:
+        worker = self._settings.worker
+        covered = {(topic, partition): line.covered for (topic, partition, _), line in ledger.items()}
+        total = sum(max(covered[at] - positions[at].begin, 0) for at in covered)
+        meter = ProgressMeter(self._report, "recompute", "records", total)
+        found: dict[str, Recomputed] = {}
+        for topic in self._topics:
+            upstream = self._plans[topic].upstream
+            source = SourceRecompute(
+                topic,
+                self._catalog.schema_of(topic),
+                [p for p in self._pipelines if p.source == topic],
+                partition_counts(self._settings.kafka, {upstream})[upstream] if upstream else 0,
+                int(worker.max_ahead_seconds * 1000),
+                self._deployment,
+                selection,
+                {name: [_span(r) for r in some if r.lateness == "unlimited"] for name, some in replays.items()},
+                repaired={
+                    (name, partition) for (_, partition, name), line in ledger.items() if self._has_repairs(line)
+                },
+            )
+            source.forgets_from = {at[1:]: line.forgets_from for at, line in ledger.items() if at[0] == topic}
+            source.forgets_until = {at[1:]: line.forgets_until for at, line in ledger.items() if at[0] == topic}
+            source.identified_from = {at[1:]: line.identified_from for at, line in ledger.items() if at[0] == topic}
+            for (name, partition), until in sorted(covered.items()):
+                if name == topic:
+                    source.read(self._log, partition, positions[name, partition].begin, until, meter)
+            found |= {r.pipeline.name: r for r in source.recomputed()}
+        meter.finish()
+        return [(p, found[p.name]) for p in self._pipelines]
+
+    def _has_repairs(self, line: LedgerLine) -> bool:
+        # Retractions of upstream rows are only counted as filtered.
+        reads_rows = any(p.name == line.pipeline and p.reads_rows for p in self._pipelines)
+        return bool(line.repaired or line.repair_pending or (reads_rows and line.filtered))
+
+    def _ledger_differences(
+        self, ledger: Mapping[tuple[str, int, str], LedgerLine], recomputed: list[tuple[PlannedPipeline, Recomputed]]
+    ) -> Iterable[tuple[tuple[str, int], tuple[str, ...]]]:
+        for (_, partition, name), line in ledger.items():
+            found = next(r for p, r in recomputed if p.name == name)
+            if found.erased and name in self._deployment.rebuilds:
+                continue  # a rebuild counts erased events as filtered
+            account = recomputed_ledger(found, partition)
+            if account is not None and (quarrels := compare_with_oracle(line, account)):
+                yield (name, partition), tuple(quarrels)
+
+    def _tables(
+        self,
+        session: Any,
+        looked_at: Sequence[ReadView],
+        ledger: Mapping[tuple[str, int, str], LedgerLine],
+        recomputed: list[tuple[PlannedPipeline, Recomputed]],
+        behind: Mapping[str, list[GroupPosition]],
+        replays: Mapping[str, Sequence[ReplayRecord]],
+        rows: RowAuditOptions,
+    ) -> Iterable[AuditedRows]:
+        for p, found in recomputed:
+            count = partition_counts(self._settings.kafka, {p.source})[p.source]
+            if count <= self._partitions.start:
+                continue
+            selected = partial(self._selects, range(count))
+            schema = identity_schema(p, self._catalog.schema_of(p.result_topic))
+            dead = self._positions([p.result_topic + DEAD_LETTER_SUFFIX])
+            # A worker publishes rows of a partition before its first checkpoint.
+            covered = {part: 0 for (topic, part), at in self._sources().items() if topic == p.source and at.end}
+            covered |= {part: line.covered for (_, part, name), line in ledger.items() if name == p.name}
+            circumstances = AuditContext(
+                self._deployment.generation(p.name),
+                covered,
+                time.time_ns() // 1_000_000,
+                found.whole_from,
+                unwritten_rows(self._log, p, schema, behind[p.result_topic]),
+                dead_lettered_rows(self._log, p, schema, dead),
+                {r.generation: r.lateness for r in replays[p.name] if not r.across_partitions},
+                found.erased,
+                {
+                    r.generation: CombiningReplay(_span(r), r.ends)
+                    for r in replays[p.name]
+                    if r.across_partitions and r.into_result_topic
+                },
+                {part for (_, part, name), line in ledger.items() if name == p.name and line.holds_rows},
+                {part for (_, part, name), line in ledger.items() if name == p.name and line.repair_due},
+            )
+            for view in looked_at:
+                meter = ProgressMeter(self._report, p.name, f"rows read at {view.name}", 0)
+                table = AuditedTable(session, self._settings.cassandra.keyspace, p, view)
+                yield compare_table(table, view, rows.selection, found, circumstances, rows.limit, meter, selected)
+                meter.finish()
+
+    def _selects(self, existing: range, partition: int | None) -> bool:
+        """Return whether to audit a source partition's rows. Invalid ones count as 0, so that one range checks them."""
+        return (partition if partition in existing else 0) in self._partitions
+
+
+def _require_together(ledger: Mapping[tuple[str, int, str], LedgerLine]) -> None:
+    """Raise if a pipeline has read less of a partition than another one, because all are recomputed in one pass."""
+    furthest: dict[tuple[str, int], int] = {}
+    for (topic, partition, _), line in ledger.items():
+        furthest[topic, partition] = max(furthest.get((topic, partition), 0), line.covered)
+    for (topic, partition, name), line in ledger.items():
+        if line.covered < furthest[topic, partition]:
+            raise AuditError(
+                f"{name} has processed {topic}[{partition}] up to offset {line.covered:,}, "
+                f"others up to {furthest[topic, partition]:,}",
+                hint="wait until it has caught up (see `fluvial ledger`), or audit the pipelines separately",
+            )
+
+
+def _span(replay: ReplayRecord) -> WindowStarts:
+    return WindowStarts(*(ms_from_datetime(at) for at in (replay.range_begin, replay.range_end)))

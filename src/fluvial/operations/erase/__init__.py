@@ -1,0 +1,11 @@
+"""Erasing everything that is stored under one id, such as an author or a sensor: `fluvial erase`.
+
+Rows of tables are deleted (`tables`) and archives are rewritten. Kafka cannot delete single records, so those with the id
+(`topics`) are added to the list in `fluvial.transport.erased`, and reported with the date of their deletion (`remaining`).
+Workers erase the id from `views`.
+"""
+
+from fluvial.operations.erase.remaining import Found
+from fluvial.operations.erase.run import Erasure, ErasureError
+
+__all__ = ["Erasure", "ErasureError", "Found"]

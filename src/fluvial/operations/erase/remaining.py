@@ -1,0 +1,58 @@
+"""Where an id is stored, where it remains after an erasure, and until when."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.settings import KafkaSettings
+from fluvial.transport.admin import KafkaAdmin
+
+# Kafka's default, for services that do not show the setting.
+SEGMENT_MS = 7 * 86_400_000
+UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
+UNTIL_DELETED = "you delete these files"
+UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """What is stored in one place: ``count`` events, rows or series."""
+
+    place: str
+    what: str
+    count: int
+
+
+@dataclass(frozen=True, slots=True)
+class Remaining:
+    """A topic or table that may still have the id, and the date or the action that removes it."""
+
+    place: str
+    until: str
+
+
+def remaining_in_topics(kafka: KafkaSettings, last_published_ms: Mapping[str, int]) -> list[Remaining]:
+    """Return by when Kafka deletes the records that are published to each topic until a given time. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer.
+    """
+    admin = KafkaAdmin.connect(kafka)
+    return [Remaining(topic, deletion_date(admin.topic_config(topic), ms)) for topic, ms in last_published_ms.items()]
+
+
+def deletion_date(config: Mapping[str, str | None], published_ms: int) -> str:
+    """Return the latest date on which a topic with these settings still has a record."""
+    retention_ms = int(config.get("retention.ms") or -1)
+    if retention_ms < 0 or "delete" not in (config.get("cleanup.policy") or "delete"):
+        return "indefinitely: the topic has no retention"
+    # Kafka deletes whole segments, when their last record is old enough.
+    return date_text(published_ms + retention_ms + int(config.get("segment.ms") or SEGMENT_MS))
+
+
+def date_text(ms: int) -> str:
+    """Return the day of a time, in UTC."""
+    try:
+        return datetime_from_ms(ms).date().isoformat()
+    except OverflowError:
+        return "indefinitely"

@@ -1,0 +1,430 @@
+"""One erasure: find what is stored under an id in Kafka, Cassandra and archives, and then erase it."""
+
+import asyncio
+import re
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from uuid import UUID
+
+import numpy as np
+
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress, no_report
+from fluvial.errors import FluvialError
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.operations.erase.archives import find_missing_archives, list_archives
+from fluvial.operations.erase.remaining import (
+    UNTIL_COMPACTION,
+    UNTIL_REPROCESSING,
+    Found,
+    Remaining,
+    date_text,
+    remaining_in_topics,
+)
+from fluvial.operations.erase.tables import ExpectedRows, SubjectTables, TableRows
+from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
+from fluvial.plan.graph import Catalog
+from fluvial.producers.convert.privacy import stored_ids
+from fluvial.producers.external.erased_ids import store_erased_ids
+from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
+from fluvial.serving.query import describe_table, describe_tables
+from fluvial.serving.query.tables import CATALOGUE, no_answer
+from fluvial.settings import Settings
+from fluvial.sinks.scans import lifetime_of, table_lifetimes
+from fluvial.storage.archive.erasing import count_archived, erase_archived
+from fluvial.storage.archive.reader import Place
+from fluvial.storage.cassandra import DRIVER_ERRORS, cassandra_errors, connected
+from fluvial.storage.log.sources import TopicSource
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.pipelines.erasure import AggregateErasure
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.erase.run import ViewErasure
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import existing_topics, partition_counts
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.erased import (
+    ERASED_TOPIC,
+    NOTHING_ERASED,
+    ErasedWindows,
+    read_erased,
+    read_outdated,
+    select_records,
+    store_erased,
+    without_erased,
+)
+from fluvial.transport.messages import write_records
+from fluvial.transport.offset_bitmaps import OffsetBitmaps
+from fluvial.transport.offsets import PartitionId
+
+_INTEGER_TYPES = re.compile("U?(TINYINT|SMALLINT|INTEGER|BIGINT)")
+
+
+class ErasureError(FluvialError):
+    """Nothing can be stored under the given field."""
+
+
+class Erasure:
+    """Finds and erases what is stored under the value of a field, such as ``author_id``. Blocking."""
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, name: str, value: str, archives: Sequence[Place] = ()
+    ) -> None:
+        """Prepare it, without connecting. ``archives`` are rewritten in addition to those of the settings.
+
+        Raises:
+            ErasureError: the field is not the record key of an event topic, or a key field of events that have none.
+            SettingsError: pseudonyms of the value cannot be computed.
+        """
+        id_fields = _id_fields(catalog)
+        if name not in id_fields:
+            raise ErasureError(
+                f"no event topic has the record key {name}", hint=f"record keys are {', '.join(sorted(id_fields))}"
+            )
+        self._settings = settings
+        self._catalog = catalog
+        self._subject = Subject(
+            name, frozenset({*stored_ids(settings.gateway, name, value), *_as_sql_values(catalog, name, value)})
+        )
+        self._archives = list_archives(settings, archives)
+        self._topics = searched_topics(catalog, name)
+        self._erased_before = NOTHING_ERASED
+        self._outdated_before = OffsetBitmaps()
+        self._deployment = DeploymentRecord(settings.worker.generation)
+        self._offsets: dict[PartitionId, list[I64]] = defaultdict(list)
+        # Also by records that were erased before.
+        self._topics_with_id: set[str] = set()
+        self._event_offsets: dict[PartitionId, I64] = {}
+        self._existing_topics: frozenset[str] = frozenset()
+        self._ids_in_use: set[bytes] = set()
+        self._expected = ExpectedRows(name)
+        self._tables: list[TableRows] = []
+        self._archived: list[tuple[Place, str]] = []
+        # The record keys of its versions, by the topic of each lookup.
+        self._version_keys: dict[str, list[str]] = defaultdict(list)
+        self._searched: dict[str, Mapping[int, tuple[int, int]]] = {}
+        self._views = ViewErasure(settings, catalog, self._subject, self._archives)
+        self._aggregates = AggregateErasure(settings, catalog, self._subject, self._archives)
+        self._has_views = bool(catalog.views)
+
+    def find(self, report: ReportProgress = no_report) -> list[Found]:
+        """Return what is stored and not erased yet, place by place.
+
+        Raises:
+            FluvialError: a server does not answer, or an archive is damaged.
+        """
+        self._existing_topics = existing_topics(self._settings.kafka)
+        self._erased_before = read_erased(self._settings.kafka)
+        self._outdated_before = read_outdated(self._settings.kafka)
+        with self._matchers() as matchers:
+            places = [
+                *self._find_in_kafka(matchers, report),
+                *self._find_in_tables(report),
+                *(self._views.find(self._searched, self._topics_with_id) if self._has_views else ()),
+                *self._find_in_archives(matchers, report),
+            ]
+        shortened = [topic for topic, bounds in self._searched.items() if any(first for first, _ in bounds.values())]
+        places += self._aggregates.find(self._topics_with_id, shortened)
+        return [place for place in places if place.count]
+
+    def erase(self, report: ReportProgress = no_report) -> None:
+        """Erase what `find` has found. If this is interrupted, repeat both. With views, `finish` must follow.
+
+        Raises:
+            ProvisioningError: Kafka has no topic for the list of erased records.
+            FluvialError: a server does not answer, or another process archives one of the topics.
+        """
+        kafka = self._settings.kafka
+        partition_counts(kafka, {kafka.topic(ERASED_TOPIC)})  # fails if the topic is missing
+        store_erased_ids(kafka, self._catalog, self._subject.field, self._subject.ids)
+        with self._matchers() as matchers:
+            for place, topic in self._archived:
+                report(ProgressStep("archive", f"{topic} in {place}"))
+                erase_archived(place, topic, matchers[topic].in_archived)
+            for partition, arrivals in self._views.mark(matchers):
+                self._offsets[partition].append(arrivals)
+        for topic, keys in self._version_keys.items():
+            write_records(kafka, topic, dict.fromkeys(keys))
+        # Replays and rebuilds take a generation, and then read this list. An erasure writes the list, and then reads their
+        # generations. So each of them either ignores the records, or writes below the tombstones.
+        offsets = {place: np.unique(np.concatenate(parts)) for place, parts in self._offsets.items()}
+        store_erased(kafka, offsets, self._settings.worker.generation, views=self._views.read_generations())
+        self._deployment = read_deployment(self._settings)
+        store_erased(kafka, NOTHING_ERASED, self._settings.worker.generation, self._delete_rows(report))
+        self._aggregates.erase(max(time.time_ns() // 1_000_000, self._expected.newest_ms))
+
+    @property
+    def awaited_views(self) -> Sequence[PlannedView]:
+        """The views whose workers and sinks must catch up between `erase` and `finish`."""
+        return self._views.awaited
+
+    def finish(self) -> list[Found]:
+        """Erase what views have left behind. Return the rows of their tables that still have the id.
+
+        Raises:
+            FluvialError: a server does not answer.
+        """
+        if not self._has_views:
+            return []
+        if self._views.awaited:
+            self._erase_alerts_and_reports()
+        return self._views.finish()
+
+    def _erase_alerts_and_reports(self) -> None:
+        """Erase those that views have published since `find`, and the alerts that only now turn out to be the id's."""
+        self._subject = replace(self._subject, computed_alerts=self._views.find_computed_alerts())
+        has_alerts = any(view.declared.alert for view in self._views.awaited)
+        names = {topic.name for topic in self._topics if topic.has_reports or (topic.is_alerts and has_alerts)}
+        with self._matchers() as matchers:
+            for name in sorted(names & self._existing_topics):
+                asyncio.run(self._read_topic(matchers[name], no_report))
+                for place in self._archives:
+                    if count_archived(place, name, matchers[name].in_archived):
+                        erase_archived(place, name, matchers[name].in_archived)
+        offsets = {
+            place: np.unique(np.concatenate(parts)) for place, parts in self._offsets.items() if place[0] in names
+        }
+        store_erased(self._settings.kafka, offsets, self._settings.worker.generation)
+        if has_alerts:
+            self._delete_alerts()
+
+    def _delete_alerts(self) -> None:
+        cassandra = self._settings.cassandra
+        with cassandra_errors(), connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            tables = SubjectTables(session, self._subject, self._catalog.select_results())
+            lifetime = lifetime_of(ALERTS_TABLE, table_lifetimes(self._catalog.pipelines, self._settings.sink))
+            if rows := tables.find(describe_table(session, cassandra.keyspace, ALERTS_TABLE), lifetime):
+                tables.delete(rows, rows.newest_ms, self._generation_of(ALERTS_TABLE))
+
+    @property
+    def may_be_unfinished(self) -> bool:
+        """Whether Kafka has records of the id. Even if all are listed as erased, that run may have ended before the tables."""
+        return bool(self._topics_with_id)
+
+    def remaining(self) -> list[Remaining]:
+        """Return where the id remains after `erase`, according to `find`.
+
+        Raises:
+            TransportError: Kafka does not answer.
+        """
+        now_ms = time.time_ns() // 1_000_000
+        with_id = [topic for topic in self._topics if topic.name in self._topics_with_id]
+        published_ms = {topic.name: now_ms for topic in with_id if not topic.lookup_field}
+        published_ms |= dict.fromkeys(self._topics_of_open_windows(), now_ms + self._longest_open_ms())
+        open_ms = max((pipeline.idle_timeout_ms for pipeline, _ in self._aggregates.columns), default=0)
+        for name in self._aggregates.list_topics():
+            if name in self._existing_topics:
+                published_ms[name] = now_ms + open_ms
+        checkpoints = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
+        return [
+            *remaining_in_topics(self._settings.kafka, published_ms),
+            *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
+            # They keep the names of keys after all records have expired, so nothing shows that they do not have the id.
+            *([Remaining(checkpoints, UNTIL_REPROCESSING)] if self._catalog.pipelines else []),
+            *(one for one in dict.fromkeys(self._views.remaining(now_ms)) if one.place not in published_ms),
+            *self._aggregates.remaining(),
+            *find_missing_archives(self._archives),
+            *(
+                Remaining(topic.source.topic, "the system that owns this topic deletes it")
+                for topic in self._catalog.external_topics()
+                if topic.source is not None and topic.name in self._topics_with_id
+            ),
+        ]
+
+    def repeat_after(self) -> str | None:
+        """Return the date after which to erase again, if windows that are open can lead to records that nothing ignores."""
+        result_topics = {pipeline.result_topic for pipeline in self._catalog.pipelines}
+        result_topics -= {topic for view in self._catalog.views for topic in view.topics.values()}
+        if not self._offsets or result_topics.issuperset(self._topics_of_open_windows()):
+            return None
+        return date_text(time.time_ns() // 1_000_000 + self._longest_open_ms())
+
+    @contextmanager
+    def _matchers(self) -> Iterator[dict[str, RecordMatcher]]:
+        with Registry(self._settings.registry) as registry:
+            pipelines = self._catalog.select_results()
+            yield {
+                topic.name: RecordMatcher(topic, self._subject, pipelines, registry, self._event_offsets)
+                for topic in self._topics
+            }
+
+    # --- Kafka
+
+    def _find_in_kafka(self, matchers: dict[str, RecordMatcher], report: ReportProgress) -> Iterator[Found]:
+        for topic, matcher in matchers.items():
+            if topic in self._existing_topics:
+                yield Found(topic, "records in Kafka", asyncio.run(self._read_topic(matcher, report)))
+
+    async def _read_topic(self, matcher: RecordMatcher, report: ReportProgress) -> int:
+        count = 0
+        async with TopicSource(self._settings.kafka, matcher.topic.name) as source:
+            bounds = self._searched[matcher.topic.name] = (await source.extent(0)).bounds
+            done = 0
+            total = sum(end - first for first, end in bounds.values())
+            async for batch in source.read(bounds):
+                count += await asyncio.to_thread(self._add_records, matcher, await asyncio.to_thread(batch.columns))
+                done += batch.next_offset - batch.first_offset
+                report(ProgressStep(matcher.topic.name, "reading", min(done, total), total))
+        return count
+
+    def _add_records(self, matcher: RecordMatcher, records: RecordColumns) -> int:
+        """Note the subject's records of a batch; return the number of those that were not erased before."""
+        records = select_records(records, np.flatnonzero(matcher.in_records(records)))
+        if len(records):
+            self._topics_with_id.add(records.topic)
+            topic = matcher.topic
+            if not (topic.lookup_field or topic.wraps or topic.has_reports or topic.is_alerts or topic.view_fields):
+                self._add_windows(matcher, records)
+            if self._has_views and records.topic in self._catalog.event_topics:
+                place = (records.topic, records.partition)
+                self._event_offsets[place] = np.append(
+                    self._event_offsets.get(place, records.offset[:0]), records.offset
+                )
+        records = select_records(records, np.flatnonzero(~self._outdated_before.contains(records)))
+        records = without_erased(records, self._erased_before)
+        if len(records) and not matcher.topic.view_fields:  # `finish` lists those, when they are outdated
+            self._offsets[records.topic, records.partition].append(records.offset)
+            if matcher.topic.lookup_field:
+                self._version_keys[records.topic] += [
+                    (key or b"").decode(errors="replace") for key in records.key.tolist()
+                ]
+        return len(records)
+
+    def _add_windows(self, matcher: RecordMatcher, records: RecordColumns) -> None:
+        events = matcher.decode(records)
+        self._ids_in_use |= matcher.ids_in(events)
+        readers = {pipeline.source: pipeline.event_time for pipeline in self._catalog.pipelines}
+        event_topics = {name: topic.event_time for name, topic in self._catalog.event_topics.items()}
+        readers |= {rekey.topic: rekey.event_time for rekey in self._catalog.rekeys}
+        time_field = (readers | event_topics).get(records.topic, "window_start")
+        is_valid = events.ok
+        if records.topic in event_topics:
+            # An event far in the future has no window, and must not hide the id's rows until then.
+            latest_ms = records.timestamp + int(self._settings.worker.max_ahead_seconds * 1000)
+            is_valid = is_valid & (events.longs(time_field).values <= latest_ms)
+        rows = np.flatnonzero(is_valid)
+        for pipeline in self._catalog.pipelines:
+            topics = {pipeline.result_topic, *upstream_topics(self._catalog, pipeline)}
+            topics -= set(pipeline.copy_topics[:-1])  # among both sides of a join, the right one lacks the key
+            if self._subject.field in pipeline.key and records.topic in topics:
+                offsets = records.offset if records.topic == pipeline.source else None
+                if records.topic == pipeline.result_topic:
+                    offsets = events.longs("source_offset").values
+                self._expected.add(pipeline, events.columns, rows, time_field, offsets)
+
+    def _affected_pipelines(self) -> list[PlannedPipeline]:
+        """Return the pipelines whose rows are computed from records with the id."""
+        return [
+            p for p in self._catalog.pipelines if self._topics_with_id.intersection(upstream_topics(self._catalog, p))
+        ]
+
+    def _topics_of_open_windows(self) -> list[str]:
+        """Return the topics to which workers may still publish the id, when its windows close."""
+        pipelines = [pipeline for pipeline in self._affected_pipelines() if self._subject.field in pipeline.key]
+        topics = {pipeline.result_topic for pipeline in pipelines}
+        topics |= {rekey.topic for rekey in self._catalog.rekeys if rekey.source in topics}
+        has_alerts = any(rule.pipeline == pipeline.name for rule in self._catalog.alerts for pipeline in pipelines)
+        return [
+            topic.name
+            for topic in self._topics
+            if topic.name in self._existing_topics and (topic.name in topics or (topic.is_alerts and has_alerts))
+        ]
+
+    def _longest_open_ms(self) -> int:
+        """Return for how long the windows of a key stay open without further events."""
+        keyed = (pipeline for pipeline in self._catalog.pipelines if self._subject.field in pipeline.key)
+        return max((pipeline.idle_timeout_ms for pipeline in keyed), default=0)
+
+    # --- Cassandra
+
+    def _find_in_tables(self, report: ReportProgress) -> Iterator[Found]:
+        cassandra = self._settings.cassandra
+        lifetimes = table_lifetimes(self._catalog.pipelines, self._settings.sink)
+        with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            tables = SubjectTables(session, self._subject, self._catalog.select_results())
+            for table in describe_tables(session, cassandra.keyspace):
+                if table.layout is not None:
+                    self._has_views = True
+                    continue
+                report(ProgressStep("tables", table.name))
+                try:
+                    rows = tables.find(table, lifetime_of(table.name, lifetimes))
+                except DRIVER_ERRORS as e:
+                    raise no_answer(table.name, e) from None
+                if rows is not None:
+                    rows.keys |= self._expected.keys[table.name]
+                    self._tables.append(rows)
+        yield from (Found(rows.table.name, "rows", rows.count) for rows in self._tables)
+        yield Found(CATALOGUE, "series", sum(len(rows.series) for rows in self._tables))
+
+    def _delete_rows(self, report: ReportProgress) -> dict[str, ErasedWindows]:
+        """Delete the rows of all tables. Return the same deletions by result topic, for rows that are published later."""
+        cassandra = self._settings.cassandra
+        windows = {}
+        until_ms = max([self._expected.newest_ms, *(rows.newest_ms for rows in self._tables)])
+        result_topics = {pipeline.name: pipeline.result_topic for pipeline in self._catalog.pipelines}
+        with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
+            tables = SubjectTables(session, self._subject, self._catalog.select_results())
+            for rows in self._tables:
+                report(ProgressStep("tables", rows.table.name))
+                rows.expect(self._expected.offsets[rows.table.name], self._generation_of(rows.table.name))
+                try:
+                    generation = tables.delete(rows, until_ms, self._generation_of(rows.table.name))
+                except DRIVER_ERRORS as e:
+                    raise no_answer(rows.table.name, e) from None
+                topic = result_topics.get(rows.table.name)
+                if topic in self._topics_of_open_windows() and self._ids_in_use:
+                    windows[str(topic)] = ErasedWindows.of(self._subject.field, self._ids_in_use, until_ms, generation)
+        return windows
+
+    def _generation_of(self, table: str) -> int:
+        """Return the highest generation in which workers write a table."""
+        pipelines = [*self._catalog.alert_sources.values()] if table == ALERTS_TABLE else []
+        return max(map(self._deployment.generation, [table, *pipelines]))
+
+    # --- archives
+
+    def _find_in_archives(self, matchers: dict[str, RecordMatcher], report: ReportProgress) -> Iterator[Found]:
+        for place in self._archives:
+            for topic, matcher in matchers.items():
+                report(ProgressStep("archive", f"{topic} in {place}"))
+                if count := count_archived(place, topic, matcher.in_archived):
+                    self._archived.append((place, topic))
+                    yield Found(f"{topic} in {place}", "archived records", count)
+
+
+def _id_fields(catalog: Catalog) -> set[str]:
+    """Return the fields that identify someone or something: record keys, and key fields of events without a record key."""
+    fields = {topic.key for topic in catalog.event_topics.values() if topic.key}
+    without_key = {name for name, topic in catalog.event_topics.items() if not topic.key}
+    for pipeline in catalog.pipelines:
+        if without_key.intersection(upstream_topics(catalog, pipeline)):
+            fields.update(pipeline.key)
+    for table in catalog.tables.values():
+        names = {table.key, *table.primary_key}
+        if table.topic in without_key:
+            names |= {name for view in catalog.views if table.name in view.tables for name in view.key}
+        fields |= {
+            c.name
+            for c in table.columns
+            if c.name in names and table.topic in catalog.event_topics and _is_id_type(c.type)
+        }
+    return fields
+
+
+def _is_id_type(sql_type: str) -> bool:
+    return sql_type in ("VARCHAR", "UUID") or bool(_INTEGER_TYPES.fullmatch(sql_type))
+
+
+def _as_sql_values(catalog: Catalog, field: str, text: str) -> Iterator[str]:
+    """Yield an id as the columns of its name store it: 007 as 7, and a UUID in lower case."""
+    types = {
+        c.type for view in catalog.views for table in view.tables.values() for c in table.columns if c.name == field
+    }
+    with suppress(ValueError):
+        if types == {"UUID"}:
+            yield str(UUID(text))
+        elif types and all(map(_INTEGER_TYPES.fullmatch, types)):
+            yield str(int(text))

@@ -1,0 +1,292 @@
+"""Which topics of the graph can contain an id, and which of their records do."""
+
+import json
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.declare.topics import DEAD_LETTER_SUFFIX, LATE_SUFFIX, SOURCE_SUFFIX
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import SchemaSource, load_schema
+from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
+from fluvial.plan.graph import Catalog
+from fluvial.producers.convert.privacy import DELETIONS
+from fluvial.serving.query import parse_key
+from fluvial.storage.archive.cells import RECORD, from_arrow
+from fluvial.storage.archive.events import column_name
+from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX
+from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import requests_with_fields
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.erase.columns import id_columns_of_view
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
+
+DELETION = "fluvial.social.PostDeletion"
+REPORT_FIELDS = ("payload", "partition", "offset", "stage")
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    """Whose data is erased: the ``ids`` that stand for it in a ``field``, such as an author's name and pseudonyms.
+
+    ``computed_alerts`` has the view and key of its alerts whose key is computed from an id.
+    """
+
+    field: str
+    ids: frozenset[str]
+    computed_alerts: frozenset[tuple[str, str]] = frozenset()
+
+    def is_named_in(self, text: str) -> bool:
+        """Return whether a computed text has one of the ids as a whole word, in any case."""
+        ids = "|".join(map(re.escape, self.ids))
+        return re.search(rf"(?<![^\W_])({ids})(?![^\W_])", text, re.IGNORECASE) is not None
+
+    def owns_report(self, payload: bytes) -> bool:
+        """Return whether the values of a row that a view has left out name an id. Numbers count only in the id's field."""
+        try:
+            values = json.loads(payload)
+        except ValueError:
+            return False
+        is_number = all(text.removeprefix("-").isdecimal() for text in self.ids)
+        return isinstance(values, dict) and any(
+            self.is_named_in(str(value)) for label, value in values.items() if not is_number or self.field in label
+        )
+
+    def owns_alert(self, pipelines: Iterable[PlannedPipeline | PlannedView], pipeline_name: str, key: str) -> bool:
+        """Return whether an alert with this pipeline or view and key text is about the subject."""
+        source = next((pipeline for pipeline in pipelines if pipeline.name == pipeline_name), None)
+        if source is None:
+            return False
+        if (pipeline_name, key) in self.computed_alerts:
+            return True
+        id_names = id_columns_of_view(source, self.field) if isinstance(source, PlannedView) else [self.field]
+        return any(
+            name in id_names and part in self.ids for name, part in zip(source.key, parse_key(key), strict=False)
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class SearchedTopic:
+    """A topic whose records can contain an id.
+
+    Attributes:
+        name: its full name.
+        schema: the Avro schema with which its values are read.
+        is_keyed_by_id: whether a record key can be the id. That also finds ticks, and records that cannot be decoded.
+        is_alerts: whether its values are alerts, whose key contains the id.
+        wraps: the topic whose records are the payloads of these late events or dead letters.
+        lookup_field: if these are the versions of a lookup, the field that has the id there.
+        view_fields: if these are the rows of a view, the fields that have the id there.
+        has_reports: whether these dead letters include reports of rows that views have left out.
+    """
+
+    name: str
+    schema: Mapping[str, Any]
+    is_keyed_by_id: bool
+    is_alerts: bool = False
+    wraps: "SearchedTopic | None" = None
+    lookup_field: str = ""
+    view_fields: tuple[str, ...] = ()
+    has_reports: bool = False
+
+
+def searched_topics(catalog: Catalog, field: str) -> list[SearchedTopic]:
+    """Return all topics whose records have a field: events, their copies, rows, alerts, late events, dead letters, lookups."""
+    record_keys: dict[str, tuple[str | None, ...]] = {
+        name: (topic.key,) for name, topic in catalog.event_topics.items()
+    }
+    record_keys |= {rekey.topic: rekey.key for rekey in catalog.rekeys}
+    record_keys |= {pipeline.result_topic: pipeline.key for pipeline in catalog.pipelines}
+    topics: dict[str, SearchedTopic] = {}
+    views = {view.result_topic: view for view in catalog.views}
+    shuffle_topics = {view.shuffle_topic for view in catalog.views}
+    report_topics = {
+        topic + DEAD_LETTER_SUFFIX
+        for view in catalog.views
+        if any(column.name == field for table in view.tables.values() for column in table.columns)
+        for topic in view.topics.values()
+    }
+    for topic in catalog.topics:
+        if topic.role in ("late", "dead-letter"):
+            suffix = LATE_SUFFIX if topic.role == "late" else DEAD_LETTER_SUFFIX
+            wrapped = topics.get(topic.name.removesuffix(suffix)) or _copy_of(topic.name, topics)
+            has_reports = topic.name in report_topics
+            if wrapped or has_reports:
+                names = REPORT_FIELDS if has_reports else ("payload",)
+                schema = {**topic.schema, "fields": [f for f in topic.schema["fields"] if f["name"] in names]}
+                is_keyed_by_id = wrapped is not None and wrapped.is_keyed_by_id
+                topics[topic.name] = SearchedTopic(
+                    topic.name, schema, is_keyed_by_id, wraps=wrapped, has_reports=has_reports
+                )
+        elif topic.role == "alerts":
+            topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, is_alerts=True)
+        elif topic.role == "lookup":
+            lookup = catalog.lookups[topic.schema["name"]]
+            joined_on = {other.event_field for p in catalog.pipelines for other in p.join if other.name == lookup.name}
+            if _id_columns(topic.schema, name := lookup.key if field in joined_on else field):
+                topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, lookup_field=name)
+        elif view := views.get(topic.name):
+            if fields := tuple(view.layout.fields[name] for name in id_columns_of_view(view, field)):
+                topics[topic.name] = SearchedTopic(topic.name, topic.schema, is_keyed_by_id=False, view_fields=fields)
+        elif topic.name not in shuffle_topics and _id_columns(topic.schema, field):
+            topics[topic.name] = SearchedTopic(topic.name, topic.schema, record_keys.get(topic.name) == (field,))
+    if field == "author_id":  # feeds write it, but no pipeline has to read it
+        name = catalog.kafka.topic(DELETIONS)
+        topics.setdefault(name, SearchedTopic(name, load_schema(DELETION), is_keyed_by_id=True))
+    return list(topics.values())
+
+
+def _copy_of(name: str, topics: Mapping[str, SearchedTopic]) -> SearchedTopic | None:
+    """Return the topic whose external source has these dead letters. They have the record keys of its events."""
+    return topics.get(name.removesuffix(SOURCE_SUFFIX + DEAD_LETTER_SUFFIX))
+
+
+def upstream_topics(catalog: Catalog, pipeline: PlannedPipeline) -> Iterator[str]:
+    """Yield the topics from which the rows of a pipeline are computed, back to the events."""
+    yield pipeline.source
+    if pipeline.rekey is not None:
+        producer = next((other for other in catalog.pipelines if other.result_topic == pipeline.rekey.source), None)
+        yield pipeline.rekey.source
+        yield from pipeline.rekey.join.topics if pipeline.rekey.join else ()
+        yield from upstream_topics(catalog, producer) if producer else ()
+
+
+class RecordMatcher:
+    """Finds the records of a subject in one topic, in Kafka or in an archive.
+
+    ``event_offsets`` has the subject's records that were found so far. Reports about these may lack the id.
+    """
+
+    def __init__(
+        self,
+        topic: SearchedTopic,
+        subject: Subject,
+        pipelines: Collection[PlannedPipeline | PlannedView],
+        schemas: SchemaSource,
+        event_offsets: ErasedOffsets = NOTHING_ERASED,
+    ) -> None:
+        self._event_offsets = event_offsets
+        self.topic = topic
+        self._subject = subject
+        self._ids = [text.encode() for text in subject.ids]
+        self._pipelines = pipelines
+        self._columns = topic.view_fields or _id_columns(topic.schema, topic.lookup_field or subject.field)
+        self._decoder = Decoder(dict(topic.schema), schemas)
+        self._wrapped = RecordMatcher(topic.wraps, subject, pipelines, schemas) if topic.wraps else None
+
+    def decode(self, records: RecordColumns) -> EventColumns:
+        """Return the values of records."""
+        return self._decoder.decode(records)
+
+    def in_records(self, records: RecordColumns) -> Mask:
+        """Return which records contain an id of the subject.
+
+        Raises:
+            RegistryUnavailableError: the registry does not answer.
+        """
+        events = self.decode(records)
+        if self._wrapped is not None:
+            payloads = replace(records, value=events.spans("payload"), header_start=np.full(len(records), -1))
+            matches = self._wrapped.in_records(payloads)
+        elif self.topic.is_alerts:
+            matches = self._in_alerts(_texts(events.spans("pipeline")), _texts(events.spans("key")))
+        else:
+            matches = np.any([has_id(events.columns[name], self._ids) for name in self._columns], axis=0)
+        if self.topic.has_reports:
+            matches = matches | self._in_reports(events)
+        matches = matches & events.ok | self._in_alert_requests(records)
+        return matches | has_id(records.key, self._ids) if self.topic.is_keyed_by_id else matches
+
+    def ids_in(self, events: EventColumns) -> set[bytes]:
+        """Return the subject's ids that occur in decoded events or rows."""
+        rows = np.flatnonzero(events.ok)
+        return {text for name in self._columns for text in id_texts(events.columns[name], rows)} & set(self._ids)
+
+    def in_archived(self, rows: pa.Table) -> Mask:
+        """Return the same for rows of an archive file: raw records, or decoded events or results."""
+        if not rows.num_rows:
+            return np.zeros(0, np.bool_)
+        if "record_key" not in rows.column_names:
+            return self.in_records(from_arrow(rows.cast(RECORD), self.topic.name, 0))
+        if self.topic.is_alerts:
+            return self._in_alerts(*(rows[name].fill_null("").to_pylist() for name in ("pipeline", "key")))
+        names = [*map(column_name, self._columns), *(["record_key"] if self.topic.is_keyed_by_id else [])]
+        matches = np.zeros(rows.num_rows, np.bool_)
+        for name in set(names) & set(rows.column_names):  # older files may lack a field
+            matches |= arrow_has_id(rows[name].combine_chunks(), self._ids)
+        return matches
+
+    def _in_alert_requests(self, records: RecordColumns) -> Mask:
+        keys = {pipeline.name: pipeline.key for pipeline in self._pipelines}
+        offsets = []
+        for offset, request in requests_with_fields(records, np.flatnonzero(records.value.length < 0)):
+            column = dict(zip(keys.get(request.pipeline, ()), request.fields, strict=False)).get(self._subject.field)
+            if column is not None and has_id(column, self._ids).any():
+                offsets.append(offset)
+        return np.isin(records.offset, offsets)
+
+    def _in_reports(self, letters: EventColumns) -> Mask:
+        matches = has_id(letters.spans("stage"), [b"aggregate"])
+        payloads = letters.spans("payload").take(np.flatnonzero(matches)).tolist()
+        matches[np.flatnonzero(matches)] = [self._subject.owns_report(payload or b"") for payload in payloads]
+        for (topic, partition), offsets in self._event_offsets.items():
+            if topic + DEAD_LETTER_SUFFIX == self.topic.name:
+                is_in_partition = letters.longs("partition").values == partition
+                matches |= is_in_partition & np.isin(letters.longs("offset").values, offsets)
+        return matches
+
+    def _in_alerts(self, pipeline_names: list[str], keys: list[str]) -> Mask:
+        alerts = zip(pipeline_names, keys, strict=True)
+        return np.array([self._subject.owns_alert(self._pipelines, *alert) for alert in alerts], np.bool_)
+
+
+def has_id(column: Column, ids: Collection[bytes]) -> Mask:
+    """Return where a column is one of ``ids``, or is a list that contains one. Integers are compared as decimal digits."""
+    matches = np.zeros(len(column), np.bool_)
+    if isinstance(column, Spans):
+        matches[rows_with_key(column, ids)] = True
+    elif isinstance(column, Longs):
+        numbers = [int(text) for text in ids if text.removeprefix(b"-").isdigit() and abs(int(text)) < 2**63]
+        matches = column.valid & np.isin(column.values, np.array(numbers, np.int64))
+    elif isinstance(column, StringLists):
+        items = rows_with_key(column.items, ids)
+        items = items[(items >= column.offsets[0]) & (items < column.offsets[-1])]
+        matches[np.searchsorted(column.offsets, items, side="right") - 1] = True
+    return matches
+
+
+def rows_with_key(keys: Spans, values: Iterable[bytes]) -> I64:
+    """Return the rows whose key is one of ``values``, ascending."""
+    parts = [np.zeros(0, np.int64)]
+    for value in values:
+        rows = np.flatnonzero(keys.length == len(value))
+        for i in reversed(range(len(value))):  # ids of the same length usually differ at the end
+            rows = rows[keys.buffer[keys.start[rows] + i] == value[i]]
+        parts.append(rows)
+    return np.sort(np.concatenate(parts))
+
+
+def arrow_has_id(column: pa.Array, ids: Collection[bytes]) -> Mask:
+    """Return the same as `has_id`, for an Arrow array."""
+    if pa.types.is_list(column.type):
+        matches = np.zeros(len(column), np.bool_)
+        matches[np.asarray(pc.list_parent_indices(column))[arrow_has_id(column.flatten(), ids)]] = True
+        return matches
+    texts = column if pa.types.is_binary(column.type) else column.cast(pa.string()).cast(pa.binary())
+    return np.asarray(pc.is_in(texts, pa.array(sorted(ids), pa.binary())))
+
+
+def _id_columns(schema: Mapping[str, Any], name: str) -> list[str]:
+    """Return the fields of a schema that stand for a field. In what is derived from a join, it may be that of the right side."""
+    is_derived = str(schema.get("namespace")).startswith(("fluvial.join", "fluvial.repartition"))
+    names = (name, RIGHT_PREFIX + name) if is_derived else (name,)
+    return [field["name"] for field in schema["fields"] if field["name"] in names]
+
+
+def _texts(column: Spans) -> list[str]:
+    return [(text or b"").decode(errors="replace") for text in column.tolist()]

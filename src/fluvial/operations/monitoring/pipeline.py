@@ -1,0 +1,611 @@
+"""The state of the whole pipeline: topics, rates, lag, watermarks, ledger, tables, servers; cheap enough for every few seconds.
+
+Kafka, the registry, Cassandra and the checkpoints are queried in parallel, each with a timeout, so that one that is
+down does not hide the others. A `PipelineObserver` keeps its connections and the previous state; the first state has no
+rates. States are plain frozen values that can be converted to JSON.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from fluvial.declare.alerts import ALERTS_TOPIC
+from fluvial.declare.topics import SOURCE_SUFFIX
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import MetricFamily
+from fluvial.errors import FluvialError, TransportError
+from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
+from fluvial.operations.audit.ledger import LedgerLine
+from fluvial.operations.monitoring.servers import unreachable
+from fluvial.plan.graph import Catalog
+from fluvial.producers.external.names import copier_id, letter_topic
+from fluvial.settings import KafkaSettings, Settings
+from fluvial.sinks.tables import READINGS_TOPIC
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.views.audit.incomplete import IncompleteView, find_incomplete_views
+from fluvial.transport.admin import MISSING_GROUP, KafkaAdmin
+from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.offsets import PartitionId
+from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
+
+# Fields in epoch milliseconds that JSON contains in RFC 3339.
+INSTANTS = frozenset({"at", "watermark"})
+
+
+@dataclass(frozen=True, slots=True)
+class ServerView:
+    """Kafka, the registry or Cassandra: whether it works, and a short description or the reason."""
+
+    name: str
+    ok: bool
+    told: str
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineRoute:
+    """The topics and the table of a pipeline."""
+
+    pipeline: str
+    source: str
+    result_topic: str
+    late_topic: str
+    dead_letter_topic: str
+    table: str
+
+
+@dataclass(frozen=True, slots=True)
+class TopicView:
+    """A topic of the pipeline. ``role`` is its role in the catalogue, ``checkpoints`` or ``external``.
+
+    ``ends`` are end offsets by partition, ``records`` is the number of offsets in the log. ``per_second`` is the rate
+    of new records since the previous observation, None in the first one.
+    """
+
+    name: str
+    role: str
+    ends: tuple[int, ...]
+    records: int
+    per_second: float | None
+    under_replicated: int
+
+
+@dataclass(frozen=True, slots=True)
+class PartitionLag:
+    """The progress of a group in a partition. ``next_offset`` is the committed offset, None if there is none.
+
+    ``lag`` is in records. ``lag_seconds`` is the age of the first uncommitted record by its timestamp: 0 without lag,
+    None if it could not be read in time.
+    """
+
+    partition: int
+    next_offset: int | None
+    end: int
+    lag: int
+    lag_seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class GroupView:
+    """The group of the workers, sinks or copiers in one topic. ``state`` and ``members`` are those of the whole group.
+
+    ``lag`` is the sum over partitions, ``lag_seconds`` the maximum. ``event_time_lag_seconds`` (worker only) is the
+    difference between the clock and the slowest partition's watermark.
+    """
+
+    group: str
+    role: str
+    state: str
+    members: int
+    topic: str
+    lag: int
+    lag_seconds: float | None
+    event_time_lag_seconds: float | None
+    per_second: float | None
+    partitions: tuple[PartitionLag, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class WatermarkView:
+    """The watermark of a source partition (epoch ms) at its newest checkpoint; None before the first event."""
+
+    topic: str
+    partition: int
+    watermark: int | None
+    lag_seconds: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class LedgerView:
+    """The ledger of a pipeline for a whole topic, from the newest checkpoints; ``behind`` counts newer records."""
+
+    topic: str
+    pipeline: str
+    records: int
+    ticks: int
+    aggregated: int
+    duplicates: int
+    late: int
+    dead_lettered: int
+    skipped: int
+    behind: int
+    adds_up: bool
+    filtered: int = 0
+    repaired: int = 0
+    repair_pending: int = 0
+    unrepairable: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class SideTopicsView:
+    """The numbers of late events and dead letters of a topic that are still in their topics."""
+
+    topic: str
+    late: int
+    dead_letters: int
+
+
+@dataclass(frozen=True, slots=True)
+class TableView:
+    """A table, with its size on disk in MiB on the queried node; None if it is empty."""
+
+    name: str
+    mebibytes: int | None
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineView:
+    """The state of the whole pipeline at one time (``at``, epoch ms). Values from unavailable servers are empty."""
+
+    at: int
+    seconds_since_last: float | None
+    servers: tuple[ServerView, ...]
+    ways: tuple[PipelineRoute, ...]
+    topics: tuple[TopicView, ...]
+    groups: tuple[GroupView, ...]
+    watermarks: tuple[WatermarkView, ...]
+    ledger: tuple[LedgerView, ...]
+    aside: tuple[SideTopicsView, ...]
+    tables: tuple[TableView, ...]
+    incomplete_views: tuple[IncompleteView, ...] = ()
+
+    @property
+    def adds_up(self) -> bool:
+        """Whether every record in every ledger has exactly one outcome."""
+        return all(line.adds_up for line in self.ledger)
+
+    @property
+    def ok(self) -> bool:
+        """Whether all servers work and the ledger adds up."""
+        return self.adds_up and all(s.ok for s in self.servers)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Convert it to plain data for JSON, with times in RFC 3339."""
+        return {"ok": self.ok, "adds_up": self.adds_up, **_plain(asdict(self))}
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, dict):
+        return {k: _instant(v) if k in INSTANTS else _plain(v) for k, v in value.items()}
+    return [_plain(v) for v in value] if isinstance(value, (list, tuple)) else value
+
+
+def _instant(ms: int | None) -> str | None:
+    """Format epoch milliseconds in RFC 3339 (UTC); return None if the year is out of range."""
+    if ms is None or not -62_135_596_800_000 <= ms < 253_402_300_800_000:
+        return None
+    return iso_millis(datetime_from_ms(ms))
+
+
+TIMEOUT_SECONDS = 4.0
+# Time limit for reading the ages of unprocessed records.
+AGES_SECONDS = 1.5
+
+
+@dataclass(frozen=True, slots=True)
+class GroupState:
+    """A consumer group. ``state`` is Kafka's name of its state, or ``missing``."""
+
+    state: str
+    members: int
+    committed: Mapping[PartitionId, int]
+
+
+@dataclass(frozen=True, slots=True)
+class KafkaState:
+    """Begin and end offsets by topic and partition, and the number of under-replicated partitions by topic."""
+
+    brokers: int
+    begins: Mapping[PartitionId, int]
+    ends: Mapping[PartitionId, int]
+    under_replicated: Mapping[str, int]
+    groups: Mapping[str, GroupState]
+    ages: Mapping[tuple[str, str, int], float]
+
+    def topic(self, name: str) -> list[PartitionId]:
+        """Return the partitions of a topic, in order."""
+        return sorted(p for p in self.ends if p[0] == name)
+
+    def lag(self, group: str, place: PartitionId) -> int:
+        """Return the number of records that the group has not committed."""
+        at = max(self.groups[group].committed.get(place, 0), self.begins[place])
+        return max(self.ends[place] - at, 0)
+
+
+class KafkaObserver:
+    """Queries Kafka repeatedly with the same connections. Must be closed."""
+
+    def __init__(self, kafka: KafkaSettings) -> None:
+        self._kafka = kafka
+        self._admin = KafkaAdmin.connect(kafka, TIMEOUT_SECONDS)
+        self._committed: dict[str, CommittedOffsets] = {}
+        self._reader = RecordReader(kafka, ReadOptions("fluvial-look", SMALL_FETCHES, AGES_SECONDS))
+
+    def observe(self, topics: Iterable[str], groups: Mapping[str, Sequence[str]]) -> KafkaState:
+        """Return the state of the topics, and of each group in its own topics.
+
+        Raises:
+            TransportError: Kafka does not answer.
+        """
+        metadata = self._admin.metadata()
+        partitions = {name: metadata.topics[name].partitions for name in topics if name in metadata.topics}
+        places = [(name, partition) for name in partitions for partition in partitions[name]]
+        state = KafkaState(
+            brokers=len(metadata.brokers),
+            begins=self._admin.first_offsets(places),
+            ends=self._admin.end_offsets(places),
+            under_replicated={
+                name: sum(len(p.isrs) < len(p.replicas) for p in partitions[name].values()) for name in partitions
+            },
+            groups={name: self._read_group(name, [p for p in places if p[0] in groups[name]]) for name in groups},
+            ages={},
+        )
+        return replace(state, ages=self._read_ages(state, groups))
+
+    def close(self) -> None:
+        """Close the connections."""
+        for committed in self._committed.values():
+            committed.close()
+        self._committed = {}
+        self._reader.close()
+
+    def _read_group(self, name: str, places: list[PartitionId]) -> GroupState:
+        if name not in self._committed:
+            self._committed[name] = CommittedOffsets(self._kafka, name)
+        committed = self._committed[name].read(places, TIMEOUT_SECONDS)
+        try:
+            group = self._admin.describe_group(name)
+        except TransportError:
+            group = MISSING_GROUP
+        return GroupState(group.state, len(group.members), committed)
+
+    def _read_ages(self, state: KafkaState, groups: Mapping[str, Sequence[str]]) -> dict[tuple[str, str, int], float]:
+        """Return the age in seconds of each group's oldest uncommitted records, without those not received in time."""
+        ages: dict[tuple[str, str, int], float] = {}
+        deadline = time.monotonic() + AGES_SECONDS
+        for group, topics in groups.items():
+            lags = {place: state.lag(group, place) for place in state.ends if place[0] in topics}
+            offsets = {place: state.ends[place] - lag for place, lag in lags.items() if lag}
+            with suppress(TransportError):
+                for (topic, partition), record in self._reader.read_first(offsets):
+                    ages[group, topic, partition] = max(0.0, time.time() - record.timestamp / 1000)
+            if time.monotonic() > deadline:
+                break
+        return ages
+
+
+# Time limit for each server.
+OBSERVE_TIMEOUT_SECONDS = 6.0
+CHECKPOINTS_SECONDS = 4.0
+TABLES_SECONDS = 30.0
+INCOMPLETE_VIEWS_SECONDS = 30.0
+# Topics with these roles belong to one pipeline, others (alerts) to all.
+OF_PIPELINES = frozenset({"events", "rekeyed", "results", "late", "dead-letter"})
+
+
+class PipelineObserver:
+    """Observes a pipeline repeatedly. Blocking; not thread-safe."""
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, *, wall_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000
+    ) -> None:
+        """Prepare without connecting.
+
+        Raises:
+            PipelineError: the settings name an unknown pipeline.
+        """
+        # Imported in this thread: confluent_kafka has circular imports, which fail if two threads run them at once.
+        import fluvial.formats.avro.registry  # noqa: F401
+
+        self._settings = settings
+        self._wall_ms = wall_ms
+        pipelines = catalog.select(settings.worker.pipelines)
+        self._plans = catalog.plans(settings.worker.pipelines)
+        self._routes = tuple(
+            PipelineRoute(p.name, p.source, p.result_topic, f"{p.source}.late", f"{p.source}.dead-letter", p.table.name)
+            for p in pipelines
+        )
+        self._routes += tuple(
+            PipelineRoute(view.name, topic, view.result_topic, f"{topic}.late", f"{topic}.dead-letter", view.name)
+            for view in catalog.select_views(settings.worker.pipelines)
+            for topic in view.topics.values()
+        )
+        self._checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        own_topics = {*self._plans, *(w.result_topic for w in self._routes)}
+        own_topics |= {f"{t}{suffix}" for t in own_topics for suffix in (".late", ".dead-letter")}
+        self._roles: dict[str, str] = {
+            t.name: t.role for t in catalog.topics if t.name in own_topics or t.role not in OF_PIPELINES
+        }
+        self._roles[self._checkpoints] = "checkpoints"
+        with_rules = {*catalog.alert_sources.values()} & {
+            step.owner for plan in self._plans.values() for step in plan.steps
+        }
+        written = list(dict.fromkeys(route.result_topic for route in self._routes))
+        written += [settings.kafka.topic(ALERTS_TOPIC)] if with_rules else []
+        written += [settings.kafka.topic(READINGS_TOPIC)] if settings.sink.raw_readings else []
+        self._reads = {settings.worker.group: tuple(self._plans), settings.sink.group: tuple(written)}
+        self._group_roles = {settings.worker.group: "worker", settings.sink.group: "sink"}
+        for topic in catalog.external_topics(settings.worker.pipelines):
+            assert topic.source is not None
+            group = copier_id(settings.kafka, topic.name)
+            self._reads[group], self._group_roles[group] = (topic.source.topic,), "copier"
+            self._roles |= {topic.source.topic: "external", letter_topic(topic.name): "dead-letter"}
+        self._side_topics = [
+            *self._plans,
+            *(t.name + SOURCE_SUFFIX for t in catalog.external_topics(settings.worker.pipelines)),
+        ]
+        self._kafka = KafkaObserver(settings.kafka)
+        self._checkpoints_reader: CheckpointFollower | None = None
+        self._kept: dict[StateId, Manifest] = {}
+        self._checkpoints_read_at = self._tables_at = float("-inf")
+        self._views = catalog.select_views(settings.worker.pipelines)
+        self._incomplete_views: tuple[IncompleteView, ...] = ()
+        self._views_checked_at = float("-inf")
+        self._session: Any = None
+        self._tables: tuple[TableView, ...] = ()
+        self._pool = ThreadPoolExecutor(3, "fluvial-look")
+        self._requests: dict[str, Future[Any]] = {}
+        self._before: tuple[float, KafkaState] | None = None
+
+    def observe(self) -> PipelineView:
+        """Return the current state."""
+        answers = {"kafka": self._query_kafka, "registry": self._query_registry, "cassandra": self._query_cassandra}
+        for name, query in answers.items():
+            if name not in self._requests or self._requests[name].done():
+                self._requests[name] = self._pool.submit(query)
+        deadline = time.monotonic() + OBSERVE_TIMEOUT_SECONDS
+        servers, facts = [], None
+        for name in answers:
+            try:
+                answer = self._requests[name].result(max(0.0, deadline - time.monotonic()))
+            except FluvialError as e:
+                servers.append(ServerView(name, False, e.message))
+            except TimeoutError:
+                servers.append(ServerView(name, False, f"no answer within {OBSERVE_TIMEOUT_SECONDS:.0f} s"))
+            else:
+                facts = answer if name == "kafka" else facts
+                servers.append(_brokers(answer) if name == "kafka" else answer)
+        return self._view(tuple(servers), facts)
+
+    def close(self) -> None:
+        """Close every connection."""
+        self._pool.shutdown()
+        self._kafka.close()
+        if self._session is not None:
+            from fluvial.storage.cassandra import close
+
+            close(self._session)
+            self._session = None
+
+    def _query_kafka(self) -> KafkaState:
+        facts = self._kafka.observe(self._roles, self._reads)
+        partitions = len(facts.topic(self._checkpoints))
+        if partitions and time.monotonic() - self._checkpoints_read_at >= CHECKPOINTS_SECONDS:
+            if self._checkpoints_reader is None:
+                places = [
+                    StateId(t, p, self._settings.worker.generation) for t in self._plans for _, p in facts.topic(t)
+                ]
+                self._checkpoints_reader = CheckpointFollower(
+                    self._settings.kafka, self._checkpoints, partitions, places
+                )
+            self._kept = self._checkpoints_reader.poll()
+            self._checkpoints_read_at = time.monotonic()
+        if time.monotonic() - self._views_checked_at >= INCOMPLETE_VIEWS_SECONDS:
+            self._incomplete_views = find_incomplete_views(self._settings, self._views, self._kept)
+            self._views_checked_at = time.monotonic()
+        return facts
+
+    def _query_registry(self) -> ServerView:
+        from fluvial.operations.monitoring.servers import registry_status
+
+        found = registry_status(self._settings.registry, self._settings.kafka.topic_prefix)
+        return ServerView("registry", True, f"{len(found.subjects)} subjects")
+
+    def _query_cassandra(self) -> ServerView:
+        from fluvial.operations.monitoring.servers import table_sizes
+        from fluvial.storage.cassandra import connect, require_answer
+
+        if self._session is None:
+            for missing in unreachable(self._settings, ["cassandra"]):
+                return ServerView("cassandra", False, missing.reason)
+            self._session = connect(self._settings.cassandra, "read")
+        require_answer(self._session)
+        hosts = list(self._session.cluster.metadata.all_hosts())
+        down = sorted(str(h.address) for h in hosts if not h.is_up)
+        if time.monotonic() - self._tables_at >= TABLES_SECONDS:
+            sizes = table_sizes(self._session, self._settings.cassandra.keyspace)
+            self._tables = tuple(TableView(*table) for table in sizes.items())
+            self._tables_at = time.monotonic()
+        message = f"{len(hosts) - len(down)} of {len(hosts)} nodes up"
+        return ServerView("cassandra", not down, message + (f", down: {', '.join(down)}" if down else ""))
+
+    def _view(self, servers: tuple[ServerView, ...], facts: KafkaState | None) -> PipelineView:
+        now, before = time.monotonic(), self._before
+        seconds = now - before[0] if before else None
+        empty = PipelineView(self._wall_ms(), seconds, servers, self._routes, (), (), (), (), (), self._tables)
+        if facts is None:
+            return empty
+        self._before = (now, facts)
+        rates = PipelineRates(before[1], seconds) if before and seconds else None
+        ends = dict(facts.ends)
+        watermarks = self._watermarks(empty.at)
+        return PipelineView(
+            empty.at, seconds, servers, self._routes,
+            tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
+            tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
+            tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
+        )  # fmt: skip
+
+    def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:
+        places = facts.topic(name)
+        return TopicView(
+            name,
+            self._roles[name],
+            tuple(facts.ends[p] for p in places),
+            records_of(facts, name),
+            rates.written(facts, name) if rates else None,
+            facts.under_replicated.get(name, 0),
+        )
+
+    def _groups(
+        self, facts: KafkaState, watermarks: tuple[WatermarkView, ...], rates: "PipelineRates | None"
+    ) -> "list[GroupView]":
+        behind: dict[str, float] = {}
+        for w in watermarks:
+            if w.lag_seconds is not None:
+                behind[w.topic] = max(behind.get(w.topic, 0.0), w.lag_seconds)
+        found = []
+        for group, role in self._group_roles.items():
+            g = facts.groups[group]
+            for topic in self._reads[group]:
+                parts = tuple(partition_lag(facts, group, place) for place in facts.topic(topic))
+                if not parts:
+                    continue
+                unknown = any(p.lag_seconds is None for p in parts)
+                ages = [p.lag_seconds for p in parts if p.lag_seconds is not None]
+                found.append(
+                    GroupView(
+                        group, role, g.state, g.members, topic, sum(p.lag for p in parts),
+                        None if unknown and not any(ages) else max(ages, default=0.0),
+                        behind.get(topic) if role == "worker" else None,
+                        rates.handled(facts, group, topic) if rates else None, parts,
+                    )
+                )  # fmt: skip
+        return found
+
+    def _watermarks(self, now_ms: int) -> tuple[WatermarkView, ...]:
+        found = []
+        for place, manifest in sorted(self._kept.items(), key=lambda item: (item[0].topic, item[0].partition)):
+            newest = manifest.values.get(NEWEST_MS)
+            lag = None if newest is None else max(0.0, (now_ms - newest) / 1000)
+            found.append(WatermarkView(place.topic, place.partition, newest, lag))
+        return tuple(found)
+
+
+def _brokers(facts: KafkaState) -> ServerView:
+    lacking = sum(facts.under_replicated.values())
+    message = f"{facts.brokers} brokers" if facts.brokers != 1 else "1 broker"
+    return ServerView("kafka", True, message + (f", {lacking} partitions under-replicated" if lacking else ""))
+
+
+class PipelineRates:
+    """Rates since the previous observation."""
+
+    def __init__(self, before: KafkaState, seconds: float) -> None:
+        self._before = before
+        self._seconds = seconds
+
+    def written(self, facts: KafkaState, topic: str) -> float:
+        """Return the number of records written to a topic per second."""
+        new = sum(max(0, facts.ends[p] - self._before.ends.get(p, facts.ends[p])) for p in facts.topic(topic))
+        return new / self._seconds
+
+    def handled(self, facts: KafkaState, group: str, topic: str) -> float:
+        """Return the number of records of a topic that a group has committed per second."""
+        now, before = facts.groups[group].committed, self._before.groups[group].committed
+        return sum(max(0, now[p] - before.get(p, now[p])) for p in facts.topic(topic) if p in now) / self._seconds
+
+
+def ledger_by_topic(manifests: Mapping[StateId, Manifest], ends: Mapping[tuple[str, int], int]) -> list[LedgerView]:
+    """Return one ledger per topic and pipeline, summed over the partitions that have a checkpoint.
+
+    It adds up only if it does for every partition, as differences of partitions could cancel each other.
+    """
+    lines: dict[tuple[str, str], list[LedgerLine]] = {}
+    for place, manifest in manifests.items():
+        for pipeline, counted in manifest.ledger.items():
+            covered = {"covered": manifest.next_offset, "end": ends.get((place.topic, place.partition), 0)}
+            line = LedgerLine(topic=place.topic, partition=place.partition, pipeline=pipeline, **{**covered, **counted})
+            lines.setdefault((place.topic, pipeline), []).append(line)
+    return [_summed(topic, pipeline, parts) for (topic, pipeline), parts in sorted(lines.items())]
+
+
+def _summed(topic: str, pipeline: str, parts: list[LedgerLine]) -> LedgerView:
+    return LedgerView(
+        topic,
+        pipeline,
+        records=sum(x.records for x in parts),
+        ticks=sum(x.ticks for x in parts),
+        aggregated=sum(x.aggregated for x in parts),
+        duplicates=sum(x.duplicates for x in parts),
+        late=sum(x.late for x in parts),
+        dead_lettered=sum(x.dead_lettered for x in parts),
+        skipped=sum(x.skipped for x in parts),
+        behind=sum(max(0, x.end - x.covered) for x in parts),
+        adds_up=all(x.adds_up for x in parts),
+        filtered=sum(x.filtered for x in parts),
+        repaired=sum(x.repaired for x in parts),
+        repair_pending=sum(x.repair_pending for x in parts),
+        unrepairable=sum(x.unrepairable for x in parts),
+    )
+
+
+def partition_lag(facts: KafkaState, group: str, place: tuple[str, int]) -> PartitionLag:
+    """Return the progress of a group in a partition."""
+    lag = facts.lag(group, place)
+    age = facts.ages.get((group, *place)) if lag else 0.0
+    return PartitionLag(place[1], facts.groups[group].committed.get(place), facts.ends[place], lag, age)
+
+
+def side_topic_counts(facts: KafkaState, topics: Iterable[str]) -> list[SideTopicsView]:
+    """Return the numbers of late events and dead letters of source topics."""
+    return [SideTopicsView(t, records_of(facts, f"{t}.late"), records_of(facts, f"{t}.dead-letter")) for t in topics]
+
+
+def records_of(facts: KafkaState, topic: str) -> int:
+    """Return the number of offsets in a topic."""
+    return sum(facts.ends[p] - facts.begins[p] for p in facts.topic(topic))
+
+
+def pipeline_metrics(view: PipelineView) -> Iterator[MetricFamily]:
+    """Return metrics of servers, lag, watermarks, ledger, late events and dead letters."""
+    yield MetricFamily(metrics.SERVER_UP, {(s.name,): float(s.ok) for s in view.servers})
+    yield MetricFamily(metrics.UNDER_REPLICATED, {(t.name,): t.under_replicated for t in view.topics})
+    ends = {(t.name, str(p)): float(end) for t in view.topics for p, end in enumerate(t.ends)}
+    yield MetricFamily(metrics.LATEST_OFFSET, ends)
+    parts = [((g.group, g.topic, str(p.partition)), p) for g in view.groups for p in g.partitions]
+    yield MetricFamily(metrics.GROUP_LAG, {labels: p.lag for labels, p in parts})
+    ages = {labels: p.lag_seconds for labels, p in parts if p.lag_seconds is not None}
+    yield MetricFamily(metrics.GROUP_LAG_SECONDS, ages)
+    marks = {(m.topic, str(m.partition)): m.watermark / 1000 for m in view.watermarks if m.watermark is not None}
+    yield MetricFamily(metrics.WATERMARK, marks)
+    behind: dict[tuple[str, ...], float] = {}
+    for m in view.watermarks:
+        if m.lag_seconds is not None:
+            behind[(m.topic,)] = max(behind.get((m.topic,), 0.0), m.lag_seconds)
+    yield MetricFamily(metrics.EVENT_TIME_LAG, behind)
+    # Zero only if every partition adds up: in a sum, differences of partitions could cancel each other.
+    apart = {
+        (x.topic, x.pipeline): 0
+        if x.adds_up
+        else max(1, abs(x.records - x.ticks - x.aggregated - x.duplicates - x.late - x.dead_lettered - x.filtered))
+        for x in view.ledger
+    }
+    yield MetricFamily(metrics.LEDGER_DIFFERENCE, apart)
+    side_records = {(a.topic, "late"): a.late for a in view.aside} | {
+        (a.topic, "dead-letter"): a.dead_letters for a in view.aside
+    }
+    yield MetricFamily(metrics.SIDE_TOPIC_RECORDS, side_records)

@@ -1,0 +1,113 @@
+"""The options and the result of `fluvial plan`."""
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+from fluvial.operations.provision.alterations import TableChange
+from fluvial.operations.rebuild import ChangeError
+from fluvial.operations.rebuild.copies import CopyChange
+from fluvial.transport.deployment import DeploymentRecord
+
+# "finish": an earlier `fluvial apply`, or workers with a raised generation, have begun the rebuild.
+# "copy": the declaration of an external topic has changed.
+# "alter": the columns of a table that is declared in SQL have changed.
+# "configure": a topic needs a longer retention.
+Action = Literal["configure", "copy", "alter", "add", "rebuild", "finish", "remove"]
+
+
+@dataclass(frozen=True, slots=True)
+class PlanOptions:
+    """The choices of the user.
+
+    Attributes:
+        incomplete: also recompute the windows and views that lack deleted events.
+        rebuild: pipelines to rebuild, and external topics to copy again, although they have not changed.
+        drop_removed: drop the tables of removed pipelines.
+        waits: `fluvial apply` stays until the end, so tables can keep their rows until the new ones are complete.
+        workers_lack_archive: others will do the work, and their settings do not name the archive.
+        keep_copies: changes of external topics only apply to records that are not copied yet.
+    """
+
+    incomplete: bool = False
+    rebuild: tuple[str, ...] = ()
+    drop_removed: bool = False
+    waits: bool = True
+    workers_lack_archive: bool = False
+    keep_copies: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What happens to a pipeline, a view, a table, a declared rekeyed topic, or the copy of an external topic.
+
+    Attributes:
+        name: its name.
+        action: the kind of change.
+        generation: of its rows afterwards.
+        reasons: what differs.
+        effects: what `fluvial apply` does.
+        recomputed_from: the first window start (RFC 3339) that is computed; None: all windows.
+        losses: what cannot be restored afterwards.
+        needs: what the user must do first. `fluvial apply` refuses the whole plan until then.
+    """
+
+    name: str
+    action: Action
+    generation: int
+    reasons: tuple[str, ...] = ()
+    effects: tuple[str, ...] = ()
+    recomputed_from: str | None = None
+    losses: tuple[str, ...] = ()
+    needs: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class ChangePlan:
+    """All changes.
+
+    Attributes:
+        changes: each after those that it depends on.
+        deployment: the record with their rebuilds, in the current revision.
+        unchanged: the pipelines that continue.
+        notes: changes that only need a restart of the services.
+        lost_topics: those whose checkpoints do not fit their logs, or are no longer needed.
+        dropped_tables: of removed pipelines.
+        copies: what happens to the changed external topics.
+    """
+
+    changes: tuple[Change, ...] = ()
+    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
+    unchanged: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
+    lost_topics: tuple[str, ...] = ()
+    dropped_tables: tuple[str, ...] = ()
+    copies: tuple[CopyChange, ...] = ()
+
+    @property
+    def has_losses(self) -> bool:
+        """Whether something cannot be restored afterwards."""
+        return any(change.losses for change in self.changes)
+
+    def require_applicable(self) -> None:
+        """Check that no change needs anything.
+
+        Raises:
+            ChangeError: one does.
+        """
+        for change in self.changes:
+            if change.needs:
+                raise ChangeError(
+                    f"cannot {change.action} {change.name}, so nothing was changed", hint=f"it needs {change.needs[0]}"
+                )
+
+
+def table_effects(table: TableChange) -> Iterator[str]:
+    """Yield what `fluvial apply` does to a table."""
+    if table.is_missing:
+        yield "create its table"
+    if table.replaced_because:
+        yield f"drop its table and create it again, because {table.replaced_because}"
+    added: Mapping[str, str] = table.added
+    yield from (f"add column {name} ({kind})" for name, kind in added.items())
+    yield from (f"drop column {name}" for name in table.dropped)

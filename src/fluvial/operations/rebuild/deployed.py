@@ -1,0 +1,157 @@
+"""Read what is deployed: the record of rebuilds, checkpoints, logs and tables."""
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, NamedTuple
+
+from fluvial.operations.rebuild import ChangeError
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import Log, read_logs
+from fluvial.stream_apps.checkpoints.format import Manifest
+from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, StoredCheckpoints, checkpoint_topic, read_topic
+from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
+from fluvial.stream_apps.rebuilds import seed_name
+from fluvial.transport.admin import KafkaAdmin, partition_counts
+from fluvial.transport.deployment import DeploymentRecord, read_deployment
+from fluvial.transport.messages import write_records
+
+
+class StoredOperator(NamedTuple):
+    """The state of an operator in the checkpoint of a partition. ``raised_by`` is that of its rebuild."""
+
+    topic: str
+    partition: int
+    raised_by: int
+    fingerprint: str
+    next_offset: int
+    is_left_out: bool = False
+
+
+@dataclass(frozen=True)
+class Deployed:
+    """What Kafka has of a deployment.
+
+    Attributes:
+        deployment: the record of rebuilds.
+        logs: the existing topics that pipelines read, by name.
+        manifests: the newest checkpoint of each partition, in the highest generation that workers have used.
+    """
+
+    deployment: DeploymentRecord = field(default_factory=DeploymentRecord)
+    logs: Mapping[str, Log] = field(default_factory=dict)
+    manifests: Mapping[StateId, Manifest] = field(default_factory=dict)
+
+    @property
+    def is_generation_raised(self) -> bool:
+        """Whether ``worker.generation`` is higher than the one that workers or rebuilds have used."""
+        used = [self.deployment.recorded_generation, *(place.generation for place in self.manifests)]
+        return self.deployment.worker_generation > max(used)
+
+    def log(self, topic: str) -> Log:
+        """Return a topic; one without partitions if it is missing."""
+        return self.logs.get(topic, Log())
+
+    def checkpoints_of(self, topic: str) -> dict[int, Manifest]:
+        """Return the checkpoints of a topic by partition."""
+        return {place.partition: manifest for place, manifest in self.manifests.items() if place.topic == topic}
+
+    def newest_ms(self, topic: str) -> int | None:
+        """Return the greatest event time (epoch ms) that workers have reached in a topic, if any."""
+        times = [manifest.values.get(NEWEST_MS) for manifest in self.checkpoints_of(topic).values()]
+        return max((time for time in times if time is not None), default=None)
+
+    def stored(self, operator: str) -> Iterator[StoredOperator]:
+        """Yield an operator's state in all checkpoints, also one that a rebuild has replaced."""
+        for place, manifest in self.manifests.items():
+            if (component := manifest.values["components"].get(operator)) is not None:
+                yield _describe_component(place, component)
+
+    @cached_property
+    def states_by_owner(self) -> dict[str, list[StoredOperator]]:
+        """The states that workers would continue, by view, pipeline or rekeyed topic, whether declared or not."""
+        states: dict[str, list[StoredOperator]] = {}
+        for place, manifest in self.manifests.items():
+            for component in add_owners(manifest.values["components"]).values():
+                state = _describe_component(place, component)
+                if state.raised_by == self.deployment.raised_by(component["owner"]):
+                    states.setdefault(component["owner"], []).append(state)
+        return states
+
+    def current(self, operator: str, owner: str) -> list[StoredOperator]:
+        """Return the states of an operator that workers would continue. ``owner`` is its pipeline or rekeyed topic."""
+        return [state for state in self.stored(operator) if state.raised_by == self.deployment.raised_by(owner)]
+
+    def description(self, pipeline: str) -> Mapping[str, str]:
+        """Return the declaration of a pipeline as the workers describe it; those of version 0.1 do not."""
+        manifests = sorted(self.manifests.values(), key=lambda manifest: -manifest.values.get("revision", 0))
+        descriptions = (manifest.values.get("declared", {}).get(pipeline) for manifest in manifests)
+        return next(filter(None, descriptions), {})
+
+
+def _describe_component(place: StateId, component: Mapping[str, Any]) -> StoredOperator:
+    return StoredOperator(
+        place.topic,
+        place.partition,
+        component.get("generation", place.generation) - place.generation,
+        component["fingerprint"],
+        component["next_offset"],
+        component.get(IS_LEFT_OUT, False),
+    )
+
+
+def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:
+    """Return what Kafka has of the deployment that reads these topics. Blocking.
+
+    Raises:
+        ChangeError: workers use a higher generation than the settings.
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    deployment = read_deployment(settings)
+    complete = {
+        stored.place: newest[0].manifest
+        for stored in _read_checkpoints(settings)
+        if not stored.place.topic.endswith(seed_name("")) and (newest := stored.complete())
+    }
+    checkpointed = max((place.generation for place in complete), default=0)
+    if (highest := max(checkpointed, deployment.recorded_generation)) > settings.worker.generation:
+        raise ChangeError(
+            f"workers have used generation {highest}, but worker.generation is {settings.worker.generation}",
+            hint=f"set worker.generation={highest}",
+        )
+    manifests = {place: manifest for place, manifest in complete.items() if place.generation == checkpointed}
+    # Read after the checkpoints, so that none of them covers more than the log has.
+    return Deployed(deployment, read_logs(settings, topics), manifests)
+
+
+def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:
+    """Delete all checkpoints of some topics, which no worker may be reading. Blocking.
+
+    Raises:
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    if not topics:
+        return
+    name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    count = partition_counts(settings.kafka, {name})[name]
+    tombstones: dict[int, dict[str, bytes | None]] = {}
+    for stored in _read_checkpoints(settings):
+        if stored.place.topic in topics:
+            tombstones.setdefault(stored.place.partition % count, {}).update(
+                {key.decode(): None for key in stored.keys}
+            )
+    for partition, values in tombstones.items():
+        write_records(settings.kafka, name, values, partition)
+
+
+def _read_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
+    """Return the checkpoints of all topics, also of those that are no longer declared."""
+    name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    partitions = range(KafkaAdmin.connect(settings.kafka).partition_counts().get(name, 0))
+    checkpoints: dict[StateId, StoredCheckpoints] = {}
+    for record in read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))):
+        match record.key.decode(errors="replace").split("|"):
+            case [topic, partition, generation, writer, part] if partition.isdecimal() and generation.isdecimal():
+                place = StateId(topic, int(partition), int(generation))
+                checkpoints.setdefault(place, StoredCheckpoints(place)).take(writer, part, record)
+    return list(checkpoints.values())

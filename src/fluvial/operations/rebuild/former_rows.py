@@ -1,0 +1,32 @@
+"""Let sinks skip the rows of a former declaration that the current one cannot decode."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fluvial.formats.avro.decode_program import STAGE
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.schema import SchemaSource
+from fluvial.formats.columnar.records import RecordColumns, RowError
+from fluvial.sinks.app import MakeDeadLetters
+from fluvial.transport.publisher import ProducerRecord
+
+
+def skipping_former_rows(
+    dead_letters: MakeDeadLetters, schema: Mapping[str, Any], generation: int, schemas: SchemaSource
+) -> MakeDeadLetters:
+    """Return ``dead_letters`` without those of undecodable rows below ``generation``: a rebuild replaces these rows.
+
+    ``schema`` is that of the result topic.
+    """
+    if not generation:
+        return dead_letters
+    decoder = Decoder({**schema, "fields": [f for f in schema["fields"] if f["name"] == "generation"]}, schemas)
+
+    def without_former_rows(records: RecordColumns, errors: Sequence[RowError]) -> Sequence[ProducerRecord]:
+        if errors:
+            rows = decoder.decode(records)
+            is_former = rows.ok & (rows.longs("generation").values < generation)
+            errors = [error for error in errors if error.stage != STAGE or not is_former[error.row]]
+        return dead_letters(records, errors)
+
+    return without_former_rows

@@ -1,0 +1,539 @@
+"""The plan of `fluvial plan` and `fluvial apply`: what happens to each pipeline, and why."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from fluvial.formats.avro.registry import Registry
+from fluvial.formats.parsing.timestamps import iso_from_ms
+from fluvial.operations.provision.alterations import TableChange, compare_table
+from fluvial.operations.provision.tables import table_spec
+from fluvial.operations.rebuild.changes import Change, ChangePlan, PlanOptions, table_effects
+from fluvial.operations.rebuild.compare import (
+    has_state,
+    keeps_its_columns,
+    lost_checkpoints,
+    pipeline_changes,
+    rekey_changes,
+    removed_pipelines,
+    rule_notes,
+)
+from fluvial.operations.rebuild.copies import INTERRUPTED, CopyChange, CopyPlanner, NewCopy, PlanSources
+from fluvial.operations.rebuild.deployed import read_deployed
+from fluvial.operations.rebuild.reach import Cut, horizon_of, now_ms
+from fluvial.operations.rebuild.rebuilds import RebuildPlanner, widest
+from fluvial.operations.rebuild.stored_rows import ALL_TIMES, StoredRows, TableSummary, numbers
+from fluvial.operations.stores.losses import find_losses
+from fluvial.plan.graph import Catalog
+from fluvial.producers.external.positions import read_positions
+from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, replays_to_repeat
+from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
+from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
+from fluvial.stream_apps.rebuilds import operator_owners
+from fluvial.stream_apps.views.rebuild.plan import (
+    Damage,
+    ViewPlanner,
+    find_abandoned_topics,
+    find_altered_tables,
+    plan_retentions,
+)
+from fluvial.stream_apps.views.rebuild.removed_views import (
+    find_irreplaceable_views,
+    plan_suspension,
+    refuse_to_discard_views,
+    resume_views,
+)
+from fluvial.transport.deployment import Horizon, Rebuild, Status
+
+
+def plan_changes(settings: Settings, catalog: Catalog, options: PlanOptions | None = None) -> ChangePlan:
+    """Compare the declarations with what is deployed. Blocking; changes nothing.
+
+    Raises:
+        ChangeError: workers use a higher generation than the settings.
+        PipelineError: the options name an unknown pipeline.
+        FluvialError: a server or the archive does not answer.
+    """
+    with Registry(settings.registry) as registry, connected(settings.cassandra, "read") as session:
+        rows = StoredRows(session, settings.cassandra.keyspace)
+        return _ChangePlanner(settings, catalog, options or PlanOptions(), registry, rows).plan()
+
+
+class _ChangePlanner:
+    """Collects the reasons for rebuilds, and then plans each affected step."""
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, options: PlanOptions, registry: Registry, rows: StoredRows
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._options = options
+        self._rows = rows
+        self._pipelines = catalog.select(settings.worker.pipelines)
+        self._plans = catalog.plans(settings.worker.pipelines)
+        views = catalog.select_views(settings.worker.pipelines)
+        self._deployed, self._resumed_views = resume_views(views, read_deployed(settings, self._plans))
+        self._deployment = self._deployed.deployment
+        self._rebuilds = RebuildPlanner(
+            settings, catalog, registry, self._deployed, rows, settings.worker.archive or ""
+        )
+        self._steps = self._rebuilds.steps
+        self._tables = {pipeline.name: self._compare_table(pipeline) for pipeline in self._pipelines}
+        self._reasons: dict[str, list[str]] = defaultdict(list)
+        self._added: set[str] = set()
+        self._lost_topics: list[str] = []
+        # Event topics whose events are gone, and those that have got more partitions.
+        self._emptied: set[str] = set()
+        self._widened: set[str] = set()
+        # Of tables whose rows no checkpoint or log accounts for.
+        self._summaries: dict[str, TableSummary | None] = {}
+        self._lost_generations: dict[str, int] = {}
+        self._sources = PlanSources(settings, catalog, registry, self._deployed, rows)
+        self._external = {topic.name: topic for topic in catalog.external_topics(settings.worker.pipelines)}
+        self._copies: list[CopyChange] = []
+        self._new_copies: dict[str, NewCopy] = {}
+        self._views = {view.name: ViewPlanner(view, self._sources, self._rebuilds, options) for view in views}
+        self._added_views = {name for name, planner in self._views.items() if planner.is_added}
+        # All that can be rebuilt.
+        self._names = {*self._steps, *self._views}
+
+    def plan(self) -> ChangePlan:
+        """Return the plan."""
+        changes = [
+            *plan_retentions(self._sources),
+            *self._plan_copies(),
+            *find_altered_tables(self._sources, self._options),
+        ]
+        self._find_lost_stores()
+        self._find_changed_declarations()
+        reasons = self._extend_reasons()
+        rebuilds = dict(self._deployment.rebuilds)
+        status: Status = "paused" if reasons or any(map(self._uses_archive, self._added | self._added_views)) else "log"
+        for step in self._steps.values():
+            if step.name in reasons or step.name in self._added:
+                rebuild = self._plan_rebuild(step, reasons.get(step.name, []))
+                rebuilds[step.name] = replace(
+                    rebuild, status=status, is_held=self._options.waits and self._keeps_table(step)
+                )
+                changes.append(self._describe(step, rebuild, reasons.get(step.name, [])))
+            elif step.name in rebuilds and rebuilds[step.name].is_unfinished:
+                changes.append(self._describe_unfinished(step.name, rebuilds[step.name]))
+        damage = Damage(self._emptied, self._widened, self._lost_generations)
+        for name, planner in self._views.items():
+            if name in reasons or name in self._added_views:
+                rebuild, change = planner.plan(reasons.get(name, []), damage)
+                rebuilds[name] = replace(rebuild, status=status)
+                changes.append(change)
+            elif name in rebuilds and rebuilds[name].is_unfinished:
+                changes.append(self._resumed_views.get(name) or self._describe_unfinished(name, rebuilds[name]))
+        removed = removed_pipelines(self._catalog.select_results(), self._deployed)
+        dropped = self._tables_to_drop(removed)
+        suspended, discarded = self._divide_undeclared_views()
+        for name in dict.fromkeys([*removed, *dropped, *discarded]):
+            if name in suspended:
+                rebuilds[name], change = plan_suspension(name, self._deployed)
+            else:
+                rebuilds[name] = self._removal(name)
+                change = self._describe_removal(name, [*dropped, *discarded])
+            changes.append(change)
+        changed = {change.name for change in changes}
+        abandoned_topics = set(find_abandoned_topics(self._sources, changed)).difference(*suspended.values())
+        return ChangePlan(
+            tuple(changes),
+            replace(self._deployment, rebuilds=rebuilds, recorded_generation=self._settings.worker.generation),
+            tuple(name for name in (*self._tables, *self._views) if name not in changed),
+            tuple(rule_notes(self._plans, self._catalog.alerts, self._deployed)),
+            (*self._lost_topics, *sorted(abandoned_topics)),
+            tuple(dropped),
+            tuple(self._copies),
+        )
+
+    # --- reasons
+
+    def _plan_copies(self) -> list[Change]:
+        changes = []
+        for name, position in read_positions(self._settings.kafka, self._external).items():
+            planner = CopyPlanner(self._sources, self._external[name], position)
+            is_named = name in self._named_topics().values()
+            reasons = planner.find_reasons() + (["--rebuild names it"] if is_named else [])
+            if not reasons and self._awaits_new_copy(name):
+                reasons.append(INTERRUPTED)
+            if not reasons:
+                continue
+            copy = planner.plan_kept_copy() if self._options.keep_copies and not is_named else planner.plan_new_copy()
+            self._copies.append(copy)
+            changes.append(Change(name, "copy", 0, tuple(reasons), copy.effects, losses=copy.losses))
+            if copy.new_copy is not None:
+                self._new_copies[name] = copy.new_copy
+                self._rebuilds.expect_new_copy(name, copy.new_copy.cut)
+                self._lost_topics.append(name)
+                for step in self._steps.values():
+                    if name in step.input_topics and not step.upstream:
+                        self._add_reason(step.name, _copy_reason(name))
+                for view in self._plans[name].views:
+                    self._add_reason(view.name, _copy_reason(name))
+        return changes
+
+    def _awaits_new_copy(self, topic: str) -> bool:
+        """Return whether a rebuild is recorded whose first offsets were to come from a new copy."""
+        paused = [rebuild for rebuild in self._deployment.rebuilds.values() if rebuild.status == "paused"]
+        parts = [part for rebuild in paused for part in rebuild.by_topic() if part.topic == topic]
+        return any(part.end_offsets and not part.first_offsets for part in parts)
+
+    def _named_topics(self) -> dict[str, str]:
+        """Return the full names of the external topics among those to rebuild. A pipeline of the same name comes first."""
+        names = {name: self._settings.kafka.topic(name) for name in self._options.rebuild if name not in self._names}
+        return {name: topic for name, topic in names.items() if topic in self._external}
+
+    def _find_lost_stores(self) -> None:
+        for topic in self._plans:
+            if (lost := lost_checkpoints(topic, self._deployed)) is not None:
+                self._lost_topics.append(topic)
+                self._note_lost_topic(topic, lost[0], self._emptied if lost[1] else self._widened)
+        for loss in find_losses(self._settings, self._catalog):
+            self._lost_generations[loss.pipeline] = loss.generation
+            if loss.topic not in self._plans:
+                self._add_reason(loss.pipeline, loss.reason)
+            elif loss.topic not in self._lost_topics:
+                self._lost_topics.append(loss.topic)
+                self._note_lost_topic(
+                    loss.topic, loss.reason, self._widened if loss.kind == "partitions added" else self._emptied
+                )
+        for pipeline in self._pipelines:
+            if has_state(pipeline, self._deployed):
+                if self._tables[pipeline.name].is_missing:
+                    self._add_reason(pipeline.name, "its table is missing")
+            elif pipeline.name in self._deployment.rebuilds:
+                self._add_reason(pipeline.name, "it is declared again")
+            elif (summary := self._summary(pipeline)) is not None:
+                self._add_reason(pipeline.name, "its table has rows, but the workers have no state of it")
+                if summary.has_other_offsets and pipeline.rekey is None and pipeline.source not in self._emptied:
+                    self._note_lost_topic(pipeline.source, f"{pipeline.source} has lost its records", self._emptied)
+
+    def _note_lost_topic(self, topic: str, reason: str, event_topics: set[str]) -> None:
+        for name in dict.fromkeys([topic, *operator_owners(self._plans[topic]).values()]):
+            if name in self._names:
+                self._add_reason(name, reason)
+        if self._plans[topic].upstream is None:
+            event_topics.add(topic)
+
+    def _find_changed_declarations(self) -> None:
+        named = [name for name in self._options.rebuild if name not in self._named_topics()]
+        self._catalog.select(",".join(named))  # fails for unknown names
+        for name, step in self._steps.items():
+            declared = step.declared
+            if isinstance(declared, PlannedRekey):
+                reasons = rekey_changes(declared, self._deployed)
+            else:
+                reasons = pipeline_changes(declared, self._plans[declared.source], self._deployed)
+                reasons += ["its table differs"] if self._tables[name].alters and not reasons else []
+                reasons += ["--rebuild names it"] if name in self._options.rebuild else []
+                if self._deployed.is_generation_raised and has_state(declared, self._deployed):
+                    reasons.append(f"worker.generation is raised to {self._settings.worker.generation}")
+                elif not has_state(declared, self._deployed) and (
+                    self._tables[name].is_missing or self._has_input(step)
+                ):
+                    self._added.add(name)
+            for reason in reasons:
+                self._add_reason(name, reason)
+        for name, planner in self._views.items():
+            for reason in planner.find_reasons():
+                self._add_reason(name, reason)
+
+    def _extend_reasons(self) -> dict[str, list[str]]:
+        """Return the reasons of all steps that are rebuilt, including those that others depend on, or that depend on others."""
+        if self._reasons or self._added or self._added_views or self._copies:
+            for name, rebuild in self._deployment.rebuilds.items():
+                # New seeds replace those of an earlier run.
+                is_preparing = rebuild.status in ("paused", "archive") or (rebuild.archive and rebuild.is_unfinished)
+                if is_preparing and name in self._names and name not in self._reasons:
+                    self._add_reason(name, "its last rebuild was interrupted")
+        same_rows = [pipeline.name for pipeline in self._pipelines if self._has_same_rows(pipeline)]
+        reasons = with_dependents(self._steps, self._reasons, same_rows)
+        for name in sorted({*reasons, *self._added}):
+            upstream = self._steps[name].upstream
+            for needed in (other for other in upstream if other not in reasons and other not in self._added):
+                if self._uses_archive(name):
+                    self._add_reason(needed, f"{name} needs its output from the archive")
+                elif self._repeated_replays(self._steps[needed]):
+                    self._add_reason(needed, f"{name} needs the corrections of its replays")
+        reasons = with_dependents(self._steps, self._reasons, same_rows)
+        self._added -= {name for name, own in self._reasons.items() if not self._is_only_copied(own)}
+        return reasons | {name: own for name, own in self._reasons.items() if name in self._views}
+
+    def _is_only_copied(self, reasons: Sequence[str]) -> bool:
+        """Return whether new copies are the only reasons. A new pipeline then stays one: it has no rows to protect."""
+        return set(reasons) <= set(map(_copy_reason, self._new_copies))
+
+    def _has_same_rows(self, pipeline: PlannedPipeline) -> bool:
+        """Return whether a rebuild of a pipeline would only repeat its rows, possibly with more columns."""
+        rebuild = self._deployment.rebuilds.get(pipeline.name)
+        new_columns = self._tables[pipeline.name].added
+        ends = dict(enumerate(rebuild.end_offsets)) if rebuild and rebuild.topic == pipeline.source else {}
+        states = self._deployed.current(pipeline.name, pipeline.name)
+        return (
+            all(state.next_offset >= ends.get(state.partition, 0) for state in states)  # its readers have all rows
+            and not self._deployed.is_generation_raised
+            and pipeline.name not in self._options.rebuild
+            and pipeline.source not in {*self._lost_topics, *self._emptied}
+            and keeps_its_columns(pipeline, self._plans[pipeline.source], self._deployed, new_columns)
+        )
+
+    def _add_reason(self, name: str, reason: str) -> None:
+        if reason not in self._reasons[name]:
+            self._reasons[name].append(reason)
+
+    def _has_input(self, step: Step) -> bool:
+        return any(self._deployed.log(self._rebuilds.event_topic(step)).end_offsets)
+
+    def _uses_archive(self, name: str) -> bool:
+        if name in self._views:
+            return self._views[name].uses_archive
+        step = self._steps[name]
+        return bool(self._settings.worker.archive and self._rebuilds.reach(step, self._event_topic(step)).archive)
+
+    def _event_topic(self, step: Step) -> str:
+        """Return the event topic of a step; of the two of a join, one that has lost its events."""
+        topics = self._rebuilds.event_topics(step)
+        return next((topic for topic in topics if topic in self._emptied), topics[0])
+
+    def _repeated_replays(self, step: Step) -> int:
+        if not isinstance(step.declared, PlannedPipeline):
+            return 0
+        return len(replays_to_repeat(step.declared, self._rows.replays(step.name), None))
+
+    def _compare_table(self, pipeline: PlannedPipeline) -> TableChange:
+        spec = table_spec(pipeline, self._catalog.schema_of(pipeline.result_topic))
+        generation = self._deployment.generation(pipeline.name)
+        return compare_table(self._rows.session, self._settings.cassandra.keyspace, spec, generation)
+
+    def _summary(self, pipeline: PlannedPipeline) -> TableSummary | None:
+        if pipeline.name not in self._summaries:
+            ends = self._deployed.log(pipeline.source).end_offsets
+            self._summaries[pipeline.name] = self._rows.summarise(pipeline.name, ends)
+        return self._summaries[pipeline.name]
+
+    # --- rebuilds
+
+    def _plan_rebuild(self, step: Step, reasons: Sequence[str]) -> Rebuild:
+        pipeline = step.declared
+        event_topic = self._event_topic(step)
+        if isinstance(pipeline, PlannedPipeline) and event_topic in self._emptied:
+            self._summary(pipeline)
+        generation = self._next_generation(step)
+        rebuild = self._rebuilds.plan(step, generation - self._settings.worker.generation)
+        copies = [self._new_copies[t] for t in self._rebuilds.event_topics(step) if t in self._new_copies]
+        if any(copy.cut for copy in copies) and not self._options.incomplete:
+            # The new copy begins at offset 0, so later rebuilds would take it for complete.
+            rebuild = replace(rebuild, lost_log=rebuild.horizon)
+        if isinstance(pipeline, PlannedRekey):
+            return replace(rebuild, horizon=None) if self._options.incomplete else rebuild
+        limit = rebuild.horizon
+        if (summary := self._summaries.get(step.name)) is not None:
+            rebuild = replace(rebuild, keeps_below=generation)
+            if event_topic in self._emptied:
+                rebuild = replace(rebuild, lost_log=self._horizon_of_lost_log(pipeline, event_topic, summary))
+                limit = widest(limit, rebuild.lost_log)
+        if limit is not None and self._has_other_windows(pipeline):
+            boundary = self._rows.common_boundary(pipeline, limit.complete_from)
+            limit = replace(limit, complete_from=boundary or limit.complete_from)
+        self._rebuilds.limits[step.name] = limit
+        rebuild = replace(
+            rebuild, combines_partitions=pipeline.source in self._widened and pipeline.window.is_repairable
+        )
+        if limit is None:
+            return rebuild
+        if self._options.incomplete or step.name in self._added:
+            deletes_from = pipeline.window.first_start(limit.complete_from - 1)
+            return replace(rebuild, horizon=None, lost_log=None, deletes_from=deletes_from)
+        return replace(rebuild, horizon=limit, deletes_from=limit.complete_from)
+
+    def _keeps_table(self, step: Step) -> bool:
+        """Return whether the rows of a step replace those that its table has."""
+        table = self._tables.get(step.name)
+        return table is not None and not (step.name in self._added or table.is_missing or table.replaced_because)
+
+    def _next_generation(self, step: Step) -> int:
+        """Return a generation above all that the rows and the state of a step can have."""
+        name = step.name
+        current = self._deployment.generation(step.name)
+        used = [replay.generation for replay in self._rows.replays(name)]
+        used += [summary.generation] if (summary := self._summaries.get(name)) else []
+        used += [self._lost_generations.get(name, -1)]
+        if self._deployed.is_generation_raised:
+            return max(current, max(used) + 1)
+        used += [self._settings.worker.generation + state.raised_by for state in self._deployed.stored(name)]
+        return max(current if name in self._added else current + 1, max(used) + 1)
+
+    def _horizon_of_lost_log(self, pipeline: PlannedPipeline, topic: str, summary: TableSummary) -> Horizon:
+        """Return the horizon that protects the rows of a lost log, unless their events were published again."""
+        deleted_until = min(summary.last_end, now_ms(), self._rebuilds.restart_ms(topic)) - 1
+        horizon = horizon_of(pipeline, Cut(deleted_until, deleted_until, deleted_until))
+        open_from = max(summary.first_open_start, deleted_until - pipeline.idle_timeout_ms)
+        return replace(horizon, skipped_before=min(horizon.skipped_before, open_from))
+
+    def _has_other_windows(self, pipeline: PlannedPipeline) -> bool:
+        """Return whether the table keeps rows whose windows may overlap the new ones."""
+        window = pipeline.window
+        stored = self._deployed.description(pipeline.name).get("window")
+        return window.is_tiled and stored != window.describe() and not self._tables[pipeline.name].replaced_because
+
+    def _divide_undeclared_views(self) -> tuple[dict[str, set[str]], list[str]]:
+        """Return those whose irreplaceable state stays, with their topics, and those that the user drops."""
+        declared = {one.name for one in self._catalog.select_results()}
+        undeclared = find_irreplaceable_views(self._settings, self._deployed, declared)
+        discarded = sorted(undeclared) if self._options.drop_removed else []
+        refuse_to_discard_views(self._settings, self._deployed, {*self._names, *discarded})
+        return ({} if discarded else undeclared), discarded
+
+    def _removal(self, name: str) -> Rebuild:
+        before = self._deployment.rebuilds.get(name, Rebuild("", 0))
+        return replace(before.as_removed(), raised_by=before.raised_by + 1)
+
+    def _tables_to_drop(self, removed: Sequence[str]) -> list[str]:
+        earlier = [name for name, rebuild in self._deployment.rebuilds.items() if rebuild.status == "removed"]
+        names = sorted({*removed, *earlier} - {one.name for one in self._catalog.select_results()})
+        return [name for name in names if self._rows.has_table(name)] if self._options.drop_removed else []
+
+    # --- descriptions
+
+    def _describe(self, step: Step, rebuild: Rebuild, reasons: Sequence[str]) -> Change:
+        generation = self._settings.worker.generation + rebuild.raised_by
+        pipeline = step.declared
+        if isinstance(pipeline, PlannedRekey):
+            effect = f"create the topic again, and copy {pipeline.source} to it"
+            return Change(step.name, "rebuild", generation, tuple(reasons), (effect,))
+        is_added = step.name in self._added
+        effects = [*table_effects(self._tables[step.name]), *self._reading_effects(step, rebuild)]
+        effects += [] if is_added else self._rebuild_effects(pipeline, rebuild)
+        return Change(
+            step.name,
+            "add" if is_added else "rebuild",
+            generation,
+            () if is_added else tuple(reasons),
+            tuple(effects),
+            iso_from_ms(rebuild.horizon.complete_from) if rebuild.horizon else None,
+            () if is_added else tuple(self._losses(step, pipeline, rebuild)),
+        )
+
+    def _reading_effects(self, step: Step, rebuild: Rebuild) -> Iterator[str]:
+        limit = self._rebuilds.limits[step.name]
+        horizon = rebuild.horizon
+        windows = f"the windows from {iso_from_ms(horizon.complete_from)} on" if horizon else "all windows"
+        if rebuild.topic:
+            logs = [
+                f"the new copy {r.topic}"
+                if r.topic in self._new_copies
+                else f"{sum(r.end_offsets) - sum(r.first_offsets):,} records of {r.topic}"
+                for r in rebuild.by_topic()
+            ]
+            archive = f" and its archive in {rebuild.archive}" if rebuild.archive else ""
+            yield f"compute {windows}, from {' and '.join(logs)}{archive}"
+        else:
+            yield f"compute {windows}, from the new output of {step.upstream[-1]}"
+        table = self._tables[step.name]
+        if horizon and self._keeps_table(step):
+            without = f", without {', '.join(table.added)}" if table.added else ""
+            yield f"keep the rows of earlier windows as they are{without}: some of their events are gone"
+        elif limit and step.name in self._added:
+            yield f"windows before {iso_from_ms(limit.complete_from)} may lack events that are gone"
+
+    def _rebuild_effects(self, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+        if pipeline.is_repaired:
+            yield "repair late events again"
+        if count := self._repeated_replays(self._steps[pipeline.name]):
+            yield f"repeat {count} of its replays"
+        if rebuild.combines_partitions:
+            yield "combine the events of keys that have moved to other partitions"
+        if pipeline.name not in self._summaries and self._keeps_table(self._steps[pipeline.name]):
+            yield "delete the rows of these windows that no longer follow from the declaration"
+        if rebuild.rules:
+            yield f"evaluate {', '.join(rebuild.rules)} again: receivers of alerts are notified again"
+
+    def _losses(self, step: Step, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+        table = self._tables[step.name]
+        limit = self._rebuilds.limits[step.name]
+        for column in table.dropped:
+            yield f"the values of column {column}"
+        if table.replaced_because and (count := self._count_irreplaceable(step, limit)):
+            yield f"{count:,} rows whose events are gone. To keep them, give the pipeline another table name"
+        if pipeline.window.keeps_only_newest and pipeline.source in self._widened:
+            yield "a key that has moved can keep the row of its former partition, until a rebuild without these records"
+        if self._options.workers_lack_archive and pipeline.is_repaired and self._uses_archive(step.name):
+            yield "late events of the archived windows, unless the workers have the setting worker.archive"
+        if self._keeps_table(step):
+            yield from self._incomplete_rows(step, pipeline, rebuild)
+        if limit is None:
+            return
+        boundary = iso_from_ms(limit.complete_from)
+        if rebuild.horizon is None:
+            yield f"complete rows before {boundary} can be replaced by incomplete ones"
+        elif pipeline.window.has_time_bucket and limit.complete_from > self._newest_ms(step):
+            yield (
+                f"windows that are still open count no more events until {boundary}, because their first ones are gone. "
+                "--incomplete continues them with the remaining events"
+            )
+
+    def _incomplete_rows(self, step: Step, pipeline: PlannedPipeline, rebuild: Rebuild) -> Iterator[str]:
+        """Yield why complete rows would be replaced by incomplete ones, although their events are there."""
+        if not self._options.waits:
+            yield (
+                "complete rows for a while: with --no-wait, rows lack events until the workers have caught up and have "
+                "repaired them. Without it, the table keeps its rows until then"
+            )
+        elif needs_written_rows(pipeline) and (self._repeated_replays(step) or rebuild.combines_partitions):
+            yield "complete rows for a while: sessions, and what reads them, lack events until their replays have ended"
+        ledgers = [manifest.ledger.get(step.name, {}) for manifest in self._deployed.manifests.values()]
+        if not pipeline.is_repaired and (repaired := sum(ledger.get("repaired", 0) for ledger in ledgers)):
+            yield f"{repaired:,} late events that repairs have added, because it now drops them. `fluvial replay` adds them again"
+
+    def _newest_ms(self, step: Step) -> int:
+        topic = self._event_topic(step)
+        if topic in self._emptied:
+            summary = self._summaries.get(step.name)
+            return summary.first_open_start if summary else now_ms()
+        return self._deployed.newest_ms(topic) or now_ms()
+
+    def _count_irreplaceable(self, step: Step, limit: Horizon | None) -> int:
+        """Return the number of rows that a table loses if it is dropped."""
+        if limit is not None:
+            return sum(map(len, self._rows.scan(step.name, WindowRange(ALL_TIMES.begin, limit.complete_from))))
+        ends = [numbers(rows, "window_end") for rows in self._rows.scan(step.name)]
+        if not ends:
+            return 0
+        topic = self._rebuilds.event_topic(step)
+        first_end = min(int(part.min()) for part in ends)
+        earliest = self._new_copies[topic].former_earliest_ms if topic in self._new_copies else None
+        if earliest is None:
+            earliest = self._rebuilds.earliest_event_ms(topic, self._rebuilds.reach(step, topic).archive, first_end - 1)
+        return sum(int((part <= earliest).sum()) for part in ends)
+
+    def _describe_unfinished(self, name: str, rebuild: Rebuild) -> Change:
+        pending = {
+            "paused": "alter its table, and compute its rows",
+            "archive": f"continue to read the archive in {rebuild.archive}" if rebuild.archive else "compute its rows",
+            "log": "wait until the workers have computed its rows",
+        }
+        writing = ("write these rows: until then, its table gets none",) if rebuild.is_held else ()
+        effects = (pending[rebuild.status], *writing, "delete the rows that no longer follow from the declaration")
+        return Change(
+            name,
+            "finish",
+            self._deployment.generation(name),
+            ("its rebuild has begun",),
+            effects if name in self._tables or name in self._views else ("copy its records again",),
+            iso_from_ms(rebuild.horizon.complete_from) if rebuild.horizon else None,
+        )
+
+    def _describe_removal(self, name: str, dropped: Sequence[str]) -> Change:
+        change = Change(name, "remove", self._deployment.generation(name), ("it is no longer declared",))
+        if name in dropped:
+            return replace(change, effects=("stop computing it", "drop its table"), losses=("all its rows",))
+        return replace(change, effects=("stop computing it", "keep its table; --drop-removed drops it"))
+
+
+def _copy_reason(topic: str) -> str:
+    return f"{topic} is copied again"

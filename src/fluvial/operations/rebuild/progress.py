@@ -1,0 +1,139 @@
+"""Follow the workers' checkpoints until they have caught up with a rebuild."""
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from fluvial.operations.audit.ledger import has_published
+from fluvial.operations.rebuild.deployed import Deployed
+from fluvial.settings import Settings
+from fluvial.storage.log.bounds import read_logs
+from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.rebuild.steps import Step
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import partition_counts
+from fluvial.transport.deployment import DeploymentRecord
+
+
+@dataclass(frozen=True, slots=True)
+class Backlog:
+    """What is left of the first operator of a rebuild that has not caught up.
+
+    Attributes:
+        name: its pipeline or rekeyed topic.
+        operator: its name in checkpoints.
+        done: the records that it has processed.
+        total: all records that it needs to process.
+        repairs: how many corrections of late events are due.
+        former_events: how many late events from before it caught up are not repaired yet. Newer ones make up for them.
+        is_outdated: whether a worker that knows of the rebuild has left it out.
+    """
+
+    name: str
+    operator: str
+    done: int
+    total: int
+    repairs: int = 0
+    former_events: int = 0
+    is_outdated: bool = False
+
+    @property
+    def has_only_new_repairs(self) -> bool:
+        """Whether the operator has caught up, and has repaired as many late events as it had by then."""
+        return self.done == self.total and not self.former_events
+
+
+class RebuildProgress:
+    """The progress of some steps, each of which comes after those that it reads. Blocking."""
+
+    def __init__(self, settings: Settings, deployment: DeploymentRecord, steps: Sequence[Step | PlannedView]) -> None:
+        self._settings = settings
+        self._deployment = deployment
+        self._pending = [(step.name, *operator) for step in steps for operator in _operators(step)]
+        topics = {topic for _, _, topic in self._pending}
+        checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        counts = partition_counts(settings.kafka, {*topics, checkpoints})
+        places = [StateId(topic, p, settings.worker.generation) for topic in topics for p in range(counts[topic])]
+        self._follower = CheckpointFollower(settings.kafka, checkpoints, counts[checkpoints], places)
+        self._stretches: Mapping[int, tuple[int, int]] | None = None
+        # The number of late events when the operator had caught up.
+        self._late_events: int | None = None
+        # The partitions in which the operator has caught up and has published all of its rows.
+        self._complete: set[int] = set()
+
+    def poll(self) -> Backlog | None:
+        """Return what is left; None if all steps have caught up.
+
+        Raises:
+            CheckpointError, TransportError: Kafka does not answer.
+        """
+        deployed = Deployed(self._deployment, {}, self._follower.poll())
+        while self._pending:
+            backlog = self._backlog(deployed, *self._pending[0])
+            if backlog.done < backlog.total or backlog.repairs:
+                return backlog
+            self.skip()
+        return None
+
+    def skip(self) -> None:
+        """Stop waiting for the operator of the last backlog."""
+        self._pending = self._pending[1:]
+        self._stretches = None
+        self._late_events = None
+        self._complete = set()
+
+    def _backlog(self, deployed: Deployed, name: str, operator: str, topic: str) -> Backlog:
+        if self._stretches is None:
+            # Only now are the copies of the operators before it complete.
+            log = read_logs(self._settings, [topic])[topic]
+            rebuilds = self._deployment.rebuilds[name].by_topic() if name in self._deployment.rebuilds else []
+            firsts = next((r.first_offsets for r in rebuilds if r.topic == topic), ()) or log.first_offsets
+            self._stretches = {
+                p: at for p, at in enumerate(zip(firsts, log.end_offsets, strict=False)) if at[0] < at[1]
+            }
+        reached = {
+            state.partition: state.next_offset
+            for state in deployed.current(operator, name)
+            if state.topic == topic and not state.is_left_out
+        }
+        checkpoints = deployed.checkpoints_of(topic)
+        done = 0
+        for partition, (first, end) in self._stretches.items():
+            offset = reached.get(partition, first)
+            # Old rows are deleted next, so the rows that a backlog holds back must have replaced theirs.
+            if offset >= end and has_published(checkpoints[partition].ledger.get(operator, {}), end):
+                self._complete.add(partition)
+            done += (end if partition in self._complete else min(max(offset, first), end - 1)) - first
+        total = sum(end - first for first, end in self._stretches.values())
+        ledger = Counter[str]()
+        for partition in reached.keys() & checkpoints.keys():
+            ledger.update(checkpoints[partition].ledger.get(name, {}))
+        settled = ledger["repaired"] + ledger["unrepairable"]
+        if done == total and self._late_events is None:
+            self._late_events = settled + ledger["repair_pending"]
+        return Backlog(
+            name,
+            operator,
+            done,
+            total,
+            ledger["repair_due"],
+            max((self._late_events or 0) - settled, 0),
+            any(
+                manifest.values.get("revision") == self._deployment.revision and partition not in reached
+                for partition, manifest in checkpoints.items()
+            ),
+        )
+
+
+def _operators(step: Step | PlannedView) -> list[tuple[str, str]]:
+    """Return the names of a step's operators, each with the topic that it reads."""
+    if isinstance(step, PlannedView):
+        return [(step.name, topic) for topic in step.route]
+    declared = step.declared
+    if not isinstance(declared, PlannedPipeline):
+        return [(f"rekey:{step.name}", step.input_topic)]
+    topics = declared.copy_topics
+    copying = [(f"rekey:{topics[0]}", topic) for topic in step.input_topics] if topics else []
+    joining = [(f"rekey:{topics[1]}", topics[0])] if declared.stream_join else []
+    return [*copying, *joining, (step.name, declared.source)]

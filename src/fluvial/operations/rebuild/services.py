@@ -1,0 +1,133 @@
+"""What workers and sinks do about changes: leave outdated pipelines out, and notice when they have to start again."""
+
+import asyncio
+import logging
+from collections.abc import Collection
+
+from fluvial.errors import FluvialError
+from fluvial.operations.rebuild import ChangeError
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.descriptions import declaration_digest
+from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of, rule_fingerprint
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps, with_dependents
+from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
+from fluvial.transport.reading import LogReader
+
+# The broker answers a fetch as soon as there is a record, or else after this time.
+FETCH_SECONDS = 10.0
+RETRY_SECONDS = 2.0
+ANSWER_SECONDS = 5.0
+
+log = logging.getLogger(__name__)
+
+
+def left_out(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> dict[str, str]:
+    """Return the configured pipelines and views that a service must not run now, each with the reason.
+
+    Raises:
+        ChangeError: a declaration is neither the deployed one nor an earlier one.
+        CheckpointError: a view is deployed with another version of DuckDB.
+    """
+    if deployment.worker_generation > deployment.recorded_generation or not deployment.rebuilds:
+        return {}  # everything is computed anew, or checkpoints decide
+    steps = plan_steps(catalog.select(settings.worker.pipelines))
+    reasons = {
+        name: [reason]
+        for name, step in steps.items()
+        if name in deployment.rebuilds
+        and (reason := _mismatch(name, step.declared, catalog, deployment.rebuilds[name]))
+    }
+    extended = with_dependents(steps, reasons)
+    pipelines = {name: own[0] for name, own in extended.items() if isinstance(steps[name].declared, PlannedPipeline)}
+    return pipelines | {
+        view.name: reason
+        for view in catalog.select_views(settings.worker.pipelines)
+        if view.name in deployment.rebuilds
+        and (reason := _mismatch(view.name, view, catalog, deployment.rebuilds[view.name]))
+    }
+
+
+def require_deployed(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> None:
+    """Check that a service can run all configured pipelines.
+
+    Raises:
+        ChangeError: it cannot.
+    """
+    for name, reason in left_out(settings, catalog, deployment).items():
+        raise ChangeError(f"cannot run {name}: {reason}", hint=f"use the current declarations, or {APPLY_HINT}")
+
+
+def deployed_settings(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Settings | None:
+    """Return settings without the pipelines that are `left_out`, and warn about each; None if none remains.
+
+    Raises:
+        ChangeError: see `left_out`.
+    """
+    reasons = left_out(settings, catalog, deployment)
+    for name, reason in reasons.items():
+        log.warning("%s is left out: %s. `fluvial plan` shows the state of the deployment", name, reason)
+    return settings_without(settings, catalog, reasons) if reasons else settings
+
+
+def settings_without(settings: Settings, catalog: Catalog, owners: Collection[str]) -> Settings | None:
+    """Return settings without some views, pipelines or rekeyed topics, and what these feed; None if nothing remains."""
+    steps = plan_steps(catalog.select(settings.worker.pipelines))
+    excluded = {*owners, *(step.name for step in steps.values() if not set(owners).isdisjoint(step.upstream))}
+    names = [one.name for one in catalog.select_results(settings.worker.pipelines) if one.name not in excluded]
+    worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
+    return settings.model_copy(update={"worker": worker}) if names else None
+
+
+async def wait_for_revision(settings: Settings, revision: int) -> str:
+    """Return the reason for a restart, as soon as the record of the deployment has another revision."""
+    admin = KafkaAdmin.connect(settings.kafka, ANSWER_SECONDS)
+    topic = settings.kafka.topic(deployment_topic(settings.worker.group))
+    while True:
+        try:
+            await admin.require_topic(topic)
+            await _follow_revisions(settings, topic, revision)
+        except FluvialError as e:
+            log.debug("cannot read the record of the deployment: %s", e)
+            await asyncio.sleep(RETRY_SECONDS)
+        else:
+            return "the deployment has changed"
+
+
+async def _follow_revisions(settings: Settings, topic: str, revision: int) -> None:
+    place = topic, 0
+    async with LogReader(settings.kafka, [topic], wait_ms=int(1000 * FETCH_SECONDS)) as reader:
+        first, end = (await reader.bounds([place]))[place]
+        reader.start({place: max(first, end - 1)})  # the newest record may have arrived since the service read it
+        while True:
+            has_news = bool(await reader.fetch(FETCH_SECONDS))
+            if has_news and (await asyncio.to_thread(read_deployment, settings)).revision != revision:
+                return
+
+
+def _mismatch(
+    name: str, declared: PlannedPipeline | PlannedRekey | PlannedView, catalog: Catalog, rebuild: Rebuild
+) -> str:
+    if rebuild.status == "removed":
+        return "it was removed from the deployment"
+    if rebuild.status in ("paused", "archive"):
+        return "`fluvial apply` is preparing its rebuild"
+    rules = {rule.name: rule_fingerprint(rule).digest for rule in catalog.alerts if rule.pipeline == name}
+    if isinstance(declared, PlannedView):
+        digest = declared.digest
+        if digest not in rebuild.earlier_digests and not rebuild.is_unfinished:
+            require_same_duckdb(name, rebuild.digest, digest)
+    else:
+        digest = declaration_digest(declared) if isinstance(declared, PlannedPipeline) else digest_of(declared)
+    differing = {own for rule, own in rules.items() if rebuild.rules.get(rule, own) != own} | {digest} - {
+        rebuild.digest
+    }
+    if not differing and (rebuild.rules.keys() <= rules.keys() or not rebuild.is_unfinished):
+        return ""
+    if rebuild.is_unfinished or differing <= set(rebuild.earlier_digests):
+        return "another declaration of it is deployed"
+    raise ChangeError(f"{name} has changed since the last `fluvial apply`", hint=APPLY_HINT)

@@ -1,0 +1,299 @@
+"""Compare the marks of pipelines and views with Kafka and with their tables.
+
+A mark that shows a loss is not replaced. So the loss is found again by every service and command, until the pipeline has a
+higher generation, or what was lost is back.
+"""
+
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, replace
+from functools import cached_property
+from typing import Any, Literal
+
+from fluvial.errors import FluvialError
+from fluvial.formats.avro.decoder import Decoder
+from fluvial.formats.avro.registry import Registry
+from fluvial.operations.stores.marks import (
+    Marks,
+    TopicMark,
+    WrittenMark,
+    has_marks_table,
+    has_table,
+    read_marks,
+    write_marks,
+)
+from fluvial.operations.stores.rows import RowSampler
+from fluvial.operations.stores.topics import first_offsets, mark_topics, truncated_partitions
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import event_topics_of, lineage
+from fluvial.settings import Settings
+from fluvial.storage.cassandra import cassandra_errors, connected
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.transport.admin import KafkaAdmin
+from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
+from fluvial.transport.groups import CommittedOffsets
+from fluvial.transport.ranges import SMALL_FETCHES, ReadOptions, RecordReader
+
+# A broker that has just lost the leadership of a partition may still answer with its old end.
+CONFIRM_SECONDS = 2.0
+TIMEOUT_SECONDS = 10.0
+# Fewer missing rows may have been rejected by Cassandra, or deleted by hand.
+LOST_SHARE = 0.5
+
+LossKind = Literal["topic recreated", "log truncated", "partitions added", "table lost"]
+
+
+@dataclass(frozen=True, slots=True)
+class Loss:
+    """Something that has happened to a store of a pipeline.
+
+    Attributes:
+        pipeline: its name.
+        kind: what has happened.
+        reason: the same for people.
+        generation: that of the marks. In a higher one, the loss is over.
+        stops_services: whether further rows would be wrong. Otherwise earlier ones are missing.
+        topic: the topic to which it has happened; empty for a table.
+    """
+
+    pipeline: str
+    kind: LossKind
+    reason: str
+    generation: int
+    stops_services: bool
+    topic: str = ""
+
+
+class StoreLostError(FluvialError):
+    """The rows in Cassandra were computed from another log than the one that Kafka has now."""
+
+
+def find_losses(settings: Settings, catalog: Catalog) -> list[Loss]:
+    """Return the losses of the configured pipelines. Blocking; changes nothing. Missing topics and tables are no losses.
+
+    Raises:
+        CassandraError, TransportError: a server does not answer, or denies access.
+    """
+    with _new_check(settings, catalog, read_deployment(settings)) as check:
+        return check.find_losses()
+
+
+def find_topic_losses(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> list[Loss]:
+    """Return those of `find_losses` that stop services. It needs no access to result topics and tables."""
+    with _new_check(settings, catalog, deployment) as check:
+        return check.find_source_losses()
+
+
+def describe_losses(losses: Sequence[Loss]) -> list[str]:
+    """Return a sentence for each cause, with the pipelines that it affects."""
+    pipelines: dict[str, list[str]] = {}
+    for loss in losses:
+        pipelines.setdefault(loss.reason, []).append(loss.pipeline)
+    return [f"{reason} (affects {', '.join(names)})" for reason, names in pipelines.items()]
+
+
+def require_same_log(losses: Sequence[Loss]) -> None:
+    """Check that none of the losses stops services.
+
+    Raises:
+        StoreLostError: one does.
+    """
+    if causes := describe_losses([loss for loss in losses if loss.stops_services]):
+        raise StoreLostError("; ".join(causes), hint=APPLY_HINT)
+
+
+@contextmanager
+def _new_check(settings: Settings, catalog: Catalog, deployment: DeploymentRecord) -> Iterator["StoreCheck"]:
+    with (
+        connected(settings.cassandra, "read") as session,
+        Registry(settings.registry) as registry,
+        closing(StoreCheck(settings, catalog, deployment, session, registry)) as check,
+    ):
+        yield check
+
+
+class StoreCheck:
+    """Finds the losses of the configured pipelines. Its methods block, and must not run concurrently.
+
+    They raise `CassandraError` or `TransportError` if a server does not answer, or denies access.
+    """
+
+    def __init__(
+        self, settings: Settings, catalog: Catalog, deployment: DeploymentRecord, session: Any, registry: Registry
+    ) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._deployment = deployment
+        self._session = session
+        self._registry = registry
+        self._keyspace = settings.cassandra.keyspace
+        self._pipelines = catalog.select_results(settings.worker.pipelines)
+        self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+        self._clients = ExitStack()
+        self._decoders: dict[str, Decoder] = {}
+        # A backup of the keyspace brings back older marks, which fit its rows.
+        self._last_written: dict[str, WrittenMark] = {}
+        self._marks: dict[str, Marks] = {}
+
+    @property
+    def is_provisioned(self) -> bool:
+        """Whether the table of the marks exists. Without it, nothing is found."""
+        return has_marks_table(self._session, self._keyspace)
+
+    def close(self) -> None:
+        """Close the connections to Kafka."""
+        self._clients.close()
+
+    def find_source_losses(self) -> list[Loss]:
+        """Return the losses of source and checkpoint topics."""
+        with cassandra_errors():
+            stored = self._read_marks()
+            if not stored:
+                return []
+            current = mark_topics(self._admin, {topic for p in self._pipelines for topic in self._inputs(p)})
+            return self._source_losses(stored, current)
+
+    def find_losses(self) -> list[Loss]:
+        """Return all losses, and prepare the marks that `store_marks` writes."""
+        self._marks = {}
+        if not self.is_provisioned:
+            return []
+        with cassandra_errors():
+            stored = self._read_marks()
+            topics = {p.name: (*self._inputs(p), p.result_topic) for p in self._pipelines}
+            current = mark_topics(self._admin, {topic for own in topics.values() for topic in own})
+            losses = self._source_losses(stored, current)
+            for pipeline in self._pipelines:
+                marks = stored.get(pipeline.name) or Marks(self._deployment.generation(pipeline.name), {})
+                own = [loss for loss in losses if loss.pipeline == pipeline.name]
+                if own or not current.keys() >= set(topics[pipeline.name]):
+                    continue
+                written, own = self._check_results(pipeline, marks, current[pipeline.result_topic])
+                new_topics = {topic: current[topic] for topic in topics[pipeline.name]}
+                new_topics |= {loss.topic: marks.topics[loss.topic] for loss in own if loss.topic}
+                if marks.generation == self._deployment.generation(pipeline.name):
+                    self._marks[pipeline.name] = Marks(marks.generation, new_topics, written)
+                losses += own
+            return losses
+
+    def store_marks(self) -> None:
+        """Write the marks of the last `find_losses`."""
+        with cassandra_errors():
+            for pipeline, marks in self._marks.items():
+                write_marks(self._session, self._keyspace, pipeline, marks)
+                self._last_written.pop(pipeline, None)
+                if marks.written is not None and not marks.written.is_lost:
+                    self._last_written[pipeline] = marks.written
+
+    @cached_property
+    def _admin(self) -> KafkaAdmin:
+        return KafkaAdmin.connect(self._settings.kafka, TIMEOUT_SECONDS)
+
+    @cached_property
+    def _committed(self) -> CommittedOffsets:
+        return self._clients.enter_context(closing(CommittedOffsets(self._settings.kafka, self._settings.sink.group)))
+
+    @cached_property
+    def _reader(self) -> RecordReader:
+        options = ReadOptions(fetches=SMALL_FETCHES, silence_seconds=TIMEOUT_SECONDS)
+        return self._clients.enter_context(closing(RecordReader(self._settings.kafka, options)))
+
+    def _read_marks(self) -> dict[str, Marks]:
+        """Return the marks by pipeline, except those that a higher generation has outdated."""
+        names = [pipeline.name for pipeline in self._pipelines] if self.is_provisioned else []
+        stored = {name: read_marks(self._session, self._keyspace, name) for name in names}
+        return {name: m for name, m in stored.items() if m and m.generation >= self._deployment.generation(name)}
+
+    def _sources(self, pipeline: PlannedPipeline | PlannedView) -> list[str]:
+        """Return the topics through which events reach a pipeline, the event topics first."""
+        if isinstance(pipeline, PlannedView):
+            return list(dict.fromkeys(pipeline.route))
+        steps = lineage(pipeline, self._catalog.pipelines)
+        copies = [topic for step in steps for topic in step.copy_topics or (step.source,)]
+        return list(dict.fromkeys([*event_topics_of(pipeline, self._catalog.pipelines), *copies]))
+
+    def _inputs(self, pipeline: PlannedPipeline | PlannedView) -> list[str]:
+        return [*self._sources(pipeline), self._checkpoint_topic]
+
+    def _source_losses(self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark]) -> list[Loss]:
+        losses: list[Loss] = []
+        changes: dict[tuple[str, TopicMark], tuple[LossKind, str] | None] = {}
+        for pipeline in (p for p in self._pipelines if p.name in stored):
+            marks, sources = stored[pipeline.name], self._sources(pipeline)
+            for topic in (t for t in self._inputs(pipeline) if t in marks.topics and t in current):
+                mark = marks.topics[topic]
+                if (topic, mark) not in changes:
+                    changes[topic, mark] = self._find_change(topic, mark, current[topic])
+                change = changes[topic, mark]
+                # Without checkpoints, a complete log gives the same rows again.
+                if change and (topic in sources or self._has_deleted_records(sources, current)):
+                    losses.append(Loss(pipeline.name, *change, marks.generation, stops_services=True, topic=topic))
+        return losses
+
+    def _find_change(self, topic: str, mark: TopicMark, current: TopicMark) -> tuple[LossKind, str] | None:
+        if mark.id != current.id:
+            return "topic recreated", f"topic {topic} was lost or created again after rows were computed with it"
+        if len(mark.ends) != len(current.ends):
+            return "partitions added", f"topic {topic} has {len(current.ends)} partitions now; it had {len(mark.ends)}"
+        if topic == self._checkpoint_topic or not truncated_partitions(self._admin, topic, mark):
+            return None
+        time.sleep(CONFIRM_SECONDS)
+        if partitions := truncated_partitions(self._admin, topic, mark):
+            return "log truncated", f"{topic}{partitions} has lost its newest records, as after a restore from a backup"
+        return None
+
+    def _has_deleted_records(self, topics: Sequence[str], current: Mapping[str, TopicMark]) -> bool:
+        return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
+
+    def _check_results(
+        self, pipeline: PlannedPipeline | PlannedView, marks: Marks, current: TopicMark
+    ) -> tuple[WrittenMark | None, list[Loss]]:
+        """Return the next mark of a pipeline's written rows, and the losses of its result topic and table."""
+        topic, losses = pipeline.result_topic, []
+        if topic in marks.topics and marks.topics[topic].id != current.id:
+            reason = f"topic {topic} was lost or created again, perhaps with rows that were not written yet"
+            losses.append(
+                Loss(pipeline.name, "topic recreated", reason, marks.generation, stops_services=False, topic=topic)
+            )
+        if not has_table(self._session, self._keyspace, pipeline.name):
+            return marks.written, losses
+        written = self._check_table(pipeline, marks, current)
+        if written is not None and written.is_lost:
+            reason = (
+                f"table {self._keyspace}.{pipeline.name} lacks rows that were written to it: "
+                "it was emptied, created again or restored from a backup"
+            )
+            losses.append(Loss(pipeline.name, "table lost", reason, marks.generation, stops_services=False))
+        return written, losses
+
+    def _check_table(
+        self, pipeline: PlannedPipeline | PlannedView, marks: Marks, current: TopicMark
+    ) -> WrittenMark | None:
+        """Return the first mark whose rows are missing, or else the newest one."""
+        topic, partitions = pipeline.result_topic, len(current.ends)
+        earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]
+        committed = self._committed.read([(topic, p) for p in range(partitions)], TIMEOUT_SECONDS)
+        offsets = tuple(committed.get((topic, p), 0) for p in range(partitions))
+        before = dict(enumerate(earlier[-1].offsets)) if earlier else {}
+        advance, partition = max((offset - before.get(p, 0), p) for p, offset in enumerate(offsets))
+        candidates = list(dict.fromkeys(earlier))
+        candidates += [WrittenMark(current.id, offsets, partition)] if advance > 0 else []
+        if not candidates:
+            return None
+        if topic not in self._decoders:
+            self._decoders[topic] = Decoder(self._catalog.schema_of(topic), self._registry)
+        sampler = RowSampler(
+            self._settings, self._session, self._reader, self._decoders[topic], pipeline, marks.generation
+        )
+        firsts = first_offsets(self._admin, topic, partitions)
+        for mark in candidates:
+            end = min(mark.offsets[mark.partition], current.ends[mark.partition])
+            share = sampler.missing_share(mark.partition, firsts[mark.partition], end)
+            # A loss is only over when all rows are seen to be back.
+            is_lost = share != 0 if mark.is_lost else share is not None and share > LOST_SHARE
+            if is_lost:
+                return replace(mark, is_lost=True)
+        return replace(candidates[-1], is_lost=False)

@@ -1,0 +1,88 @@
+"""Marks: what sinks have seen of Kafka, stored in Cassandra beside the rows."""
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any
+
+from fluvial.storage.cassandra import prepare_cached
+from fluvial.storage.cassandra.names import MARKS_TABLE, protect_name
+
+
+@dataclass(frozen=True, slots=True)
+class TopicMark:
+    """A topic at one moment.
+
+    Attributes:
+        id: Kafka's id; a recreated topic has another one.
+        ends: the offset after the last record, by partition.
+        newest_ms: no record before the end has a greater timestamp, by partition; −1 if that is not known.
+    """
+
+    id: str
+    ends: tuple[int, ...]
+    newest_ms: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenMark:
+    """How far sinks had written a result topic.
+
+    Attributes:
+        topic_id: Kafka's id of the topic.
+        offsets: the committed offsets, by partition.
+        partition: the one that had advanced most. Its rows are looked up in the table.
+        is_lost: whether they were missing. That stays known after Kafka has deleted them.
+    """
+
+    topic_id: str
+    offsets: tuple[int, ...]
+    partition: int
+    is_lost: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Marks:
+    """The marks of one generation of a pipeline: its topics by name, and its written rows, if there are any."""
+
+    generation: int
+    topics: Mapping[str, TopicMark]
+    written: WrittenMark | None = None
+
+
+def has_marks_table(session: Any, keyspace: str) -> bool:
+    """Return whether `fluvial init` has created the table."""
+    return has_table(session, keyspace, MARKS_TABLE)
+
+
+def has_table(session: Any, keyspace: str, table: str) -> bool:
+    """Return whether the driver knows a table."""
+    described = session.cluster.metadata.keyspaces.get(keyspace)
+    return described is not None and table in described.tables
+
+
+def read_marks(session: Any, keyspace: str, pipeline: str) -> Marks | None:
+    """Return the marks of a pipeline's highest generation. Blocking."""
+    query = f"SELECT generation, topics, written FROM {_table(keyspace)} WHERE pipeline = ? LIMIT 1"  # noqa: S608
+    row = session.execute(prepare_cached(session, query), (pipeline,)).one()
+    if row is None:
+        return None
+    topics = {name: TopicMark(**_with_tuples(mark)) for name, mark in json.loads(row.topics).items()}
+    written = json.loads(row.written)
+    return Marks(row.generation, topics, written and WrittenMark(**_with_tuples(written)))
+
+
+def write_marks(session: Any, keyspace: str, pipeline: str, marks: Marks) -> None:
+    """Replace the marks of a pipeline's generation. Blocking."""
+    query = f"INSERT INTO {_table(keyspace)} (pipeline, generation, topics, written) VALUES (?, ?, ?, ?)"  # noqa: S608
+    fields = asdict(marks)
+    values = pipeline, marks.generation, json.dumps(fields["topics"]), json.dumps(fields["written"])
+    session.execute(prepare_cached(session, query), values)
+
+
+def _table(keyspace: str) -> str:
+    return f"{protect_name(keyspace)}.{MARKS_TABLE}"
+
+
+def _with_tuples(fields: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: tuple(value) if isinstance(value, list) else value for name, value in fields.items()}

@@ -1,0 +1,268 @@
+"""Access control of the API: keys from the Authorization header, the rate of each, and the series that it may read."""
+
+import time
+from base64 import b64decode
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from fluvial.plan.graph import Catalog
+from fluvial.plan.plans import event_topic_of, lineage
+from fluvial.serving.alerts.stored import TABLE as ALERTS
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.query import key_text
+from fluvial.serving.sql import Permissions
+from fluvial.serving.web.access_log import log_user
+from fluvial.serving.web.keys import Grant, RateLimiter
+from fluvial.sinks.tables import READINGS_TOPIC, readings_target
+from fluvial.stream_apps.views.plan.planned import PlannedView
+
+MAX_CREDENTIAL_LENGTH = 1_024
+RECHECK_SECONDS = 1.0
+
+Authenticate = Callable[[str], Grant | None]
+
+
+@dataclass(frozen=True, slots=True)
+class SeriesById:
+    """What the prefix of an API key can restrict: series whose key begins with an id, such as that of a sensor.
+
+    ``tables`` contain such series; ``alerts`` are the pipelines with alerts on them.
+    """
+
+    tables: frozenset[str] = frozenset()
+    alerts: frozenset[str] = frozenset()
+
+
+NOTHING_BY_ID = SeriesById()
+
+
+@dataclass(frozen=True, slots=True)
+class ReadAccess:
+    """What a caller may read: the tables of its grant and, if that has a prefix, only series whose id begins with it."""
+
+    grant: Grant
+    by_id: SeriesById
+    # Returns the current permissions of the caller's API key.
+    renewed: Callable[[], Grant | None]
+
+    @property
+    def begin(self) -> str:
+        """The beginning of all keys that the caller may read, as text (`fluvial.serving.query.key_text`)."""
+        return key_text((self.grant.prefix,))
+
+    def may_read(self, table: str) -> bool:
+        """Return whether the caller may read a table at all."""
+        return self.grant.may_read(table) and (not self.grant.prefix or table in self.by_id.tables)
+
+    def check_table(self, table: str) -> None:
+        """Check that the caller may read a table.
+
+        Raises:
+            ApiError: the API key does not include the table, or has a prefix that cannot restrict it.
+        """
+        if not self.grant.may_read(table):
+            raise ApiError(
+                "forbidden", f"the API key has no read access to {table}", where="table",
+                hint="`fluvial keys add NAME --read TABLE` creates one that has",
+            )  # fmt: skip
+        if not self.may_read(table):
+            raise ApiError(
+                "forbidden", f"the API key is restricted to ids that begin with {self.grant.prefix!r}, but {table} has none",
+                where="table", hint="use an API key without a prefix",
+            )  # fmt: skip
+
+    def check_series(self, key: Sequence[Any]) -> None:
+        """Check that the caller may read a series of a table that it may read.
+
+        Raises:
+            ApiError: its id does not begin with the prefix of the API key.
+        """
+        if not str(key[0] if key else "").startswith(self.grant.prefix):
+            raise ApiError(
+                "forbidden", f"the API key can only read ids that begin with {self.grant.prefix!r}", where="key",
+                hint="remove other ids, or use another API key",
+            )  # fmt: skip
+
+    def narrowed(self, prefix: str) -> str | None:
+        """Return the beginning of the readable keys among those that begin with ``prefix``; None if there are none."""
+        if prefix.startswith(self.begin):
+            return prefix
+        return self.begin if self.begin.startswith(prefix) else None
+
+    @property
+    def permissions(self) -> Permissions:
+        """The same restrictions for SQL. The prefix applies to each alert, because their partitions have those of all series."""
+        return Permissions(
+            lambda table: self.grant.may_read(table) if table == ALERTS else self.may_read(table),
+            self.grant.prefix,
+            self.may_read_alert,
+        )
+
+    def may_read_alert(self, pipeline: str, key: str) -> bool:
+        """Return whether the caller may read an alert on a series of a pipeline."""
+        return not self.grant.prefix or (pipeline in self.by_id.alerts and key.startswith(self.begin))
+
+
+class KeyCheck:
+    """Checks the caller's API key again during long responses, at most once per `RECHECK_SECONDS`."""
+
+    def __init__(self, access: ReadAccess) -> None:
+        self._access = access
+        self._due = time.monotonic() + RECHECK_SECONDS
+
+    def __call__(self) -> None:
+        """Check that the API key has not changed since the beginning of the response.
+
+        Raises:
+            ApiError: it was revoked or changed.
+        """
+        now = time.monotonic()
+        if now < self._due:
+            return
+        self._due = now + RECHECK_SECONDS
+        if self._access.renewed() != self._access.grant:
+            raise ApiError(
+                "unauthenticated", f"the API key {self._access.grant.name} was revoked or changed", where="Authorization",
+                hint="use another API key",
+            )  # fmt: skip
+
+
+class AccessControl:
+    """Checks API keys and rate limits. ``authenticate`` None: requests need no key. ``by_id``: what prefixes can restrict."""
+
+    def __init__(
+        self,
+        authenticate: Authenticate | None,
+        requests_per_second: float,
+        anyone: Grant,
+        by_id: SeriesById = NOTHING_BY_ID,
+    ) -> None:
+        self._authenticate = authenticate
+        self._anyone = anyone
+        self._by_id = by_id
+        self._rates = RateLimiter(requests_per_second, own=lambda grant: grant.requests_per_second)
+
+    @property
+    def open(self) -> bool:
+        """Whether requests need no API key."""
+        return self._authenticate is None
+
+    def authorize(self, header: str | None) -> ReadAccess:
+        """Return what the caller may read.
+
+        Raises:
+            ApiError: the API key is missing, invalid or without read access, or there are too many requests.
+        """
+        access = self.identify(header)
+        self.count_request(access.grant)
+        return access
+
+    def identify(self, header: str | None) -> ReadAccess:
+        """Return what the caller may read, without counting a request.
+
+        Raises:
+            ApiError: the API key is missing, invalid or without read access.
+        """
+        return ReadAccess(self._grant(header), self._by_id, lambda: self._look_up(header))
+
+    def key_name(self, access: ReadAccess) -> str | None:
+        """Return the name by which a caller has a share of the server; None if callers cannot be told apart."""
+        return None if self.open else access.grant.name
+
+    def count_request(self, grant: Grant) -> None:
+        """Count a request against the rate of its API key.
+
+        Raises:
+            ApiError: there are too many requests.
+        """
+        wait = self._rates.wait_seconds(grant, 1)
+        if wait:
+            raise ApiError(
+                "too-fast", f"{grant.name} exceeds its rate limit", retry_after_seconds=wait, hint="retry later"
+            )
+
+    def _look_up(self, header: str | None) -> Grant | None:
+        if self._authenticate is None:
+            return self._anyone
+        key = _api_key(header)
+        return None if key is None else self._authenticate(key)
+
+    def _grant(self, header: str | None) -> Grant:
+        if self._authenticate is None:
+            return self._anyone
+        hint = "send Authorization: Bearer <key>; `fluvial keys add NAME --read all` creates one"
+        if _api_key(header) is None:
+            raise ApiError("unauthenticated", "the request has no API key", where="Authorization", hint=hint)
+        grant = self._look_up(header)
+        if grant is None:
+            raise ApiError(
+                "unauthenticated", "the API key is unknown, expired or revoked", where="Authorization", hint=hint
+            )
+        if not grant.tables:
+            raise ApiError(
+                "forbidden", f"the API key {grant.name} has no read access", where="Authorization",
+                hint="`fluvial keys add NAME --read all` creates one that has",
+            )  # fmt: skip
+        return grant
+
+
+def _api_key(header: str | None) -> str | None:
+    """Return the API key of an Authorization header; None if it has none.
+
+    It is a bearer token or, from proxies with single sign-on, the password of Basic authentication. The user name is that of
+    the person who is signed in; only the access log uses it.
+    """
+    if header is None or len(header) > MAX_CREDENTIAL_LENGTH:
+        return None
+    scheme, _, credentials = header.partition(" ")
+    if scheme.lower() == "bearer":
+        return credentials.strip()
+    if scheme.lower() != "basic":
+        return None
+    try:
+        user, separator, key = b64decode(credentials, validate=True).decode().partition(":")
+    except ValueError:
+        return None
+    log_user(user)
+    return key if separator else None
+
+
+def _is_by_id(view: PlannedView, topics_with_ids: Collection[str]) -> bool:
+    """Return whether a view's key begins with the record key of its table, and no row depends on records of another id.
+
+    To combine the records of several ids, as in a rank or a share of the total, it would need a topic of its own.
+    """
+    outputs = {column.name: output for column, output in zip(view.columns, view.outputs, strict=True)}
+    # The last repartition of an alert only moves finished rows.
+    nodes = view.nodes[:-1] if view.declared.alert else view.nodes
+    return (
+        bool(view.key)
+        and all(view.topics[node.traits.place] in topics_with_ids for node in nodes)
+        and nodes[-1].traits.partitioning == (outputs[view.key[0]],)
+    )
+
+
+def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
+    """Return the tables and alerts whose keys start with the id to which gateways apply a key's prefix.
+
+    That id is the record key of an event topic, such as ``sensor_id``. Tables with another first
+    key column (a site, a network) contain rows of many ids. If the log contains pseudonyms instead of ids
+    (``pseudonyms`` as in `fluvial.settings.GatewaySettings`), no prefix applies.
+    """
+    hidden = {place.strip() for place in pseudonyms.split(",")}
+    ids = {name: (t.key,) for name, t in catalog.event_topics.items() if f"{name}:{t.key}" not in hidden}
+    # Each step towards such a table must keep the id in its key.
+    id_by_pipeline = {
+        p.name: own
+        for p in catalog.pipelines
+        if (own := ids.get(event_topic_of(p, catalog.pipelines)))
+        and all(own[0] in step.key for step in lineage(p, catalog.pipelines))
+    }
+    tables = [(id_by_pipeline.get(p.name), p.table) for p in catalog.pipelines]
+    tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings_target(0).table))
+    views = {view.name for view in catalog.views if _is_by_id(view, ids)}
+    return SeriesById(
+        tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views,
+        alerts=frozenset(p.name for p in catalog.pipelines if id_by_pipeline.get(p.name) == p.key[:1]) | views,
+    )

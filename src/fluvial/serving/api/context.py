@@ -1,0 +1,213 @@
+"""What all routes share: one `Api` per process, and its request metrics.
+
+Requests are counted by the pattern of their route, never by path, key or series.
+"""
+
+import asyncio
+import logging
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Annotated, Any, TypeVar
+
+from fastapi import Depends, Request
+from fastapi.security import HTTPBearer
+from prometheus_client import CollectorRegistry
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
+
+from fluvial.diagnostics import metrics
+from fluvial.diagnostics.metrics import counter, gauge, histogram
+from fluvial.serving.api.access import AccessControl, ReadAccess
+from fluvial.serving.api.declaration import DeclarationAnswer
+from fluvial.serving.api.live import LiveHub
+from fluvial.serving.api.parameters import CursorSigner, Limits
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.api.reader import ApiReader
+from fluvial.serving.api.statements import StatementRunner
+from fluvial.stream_apps.pipelines.declare.windows import Window
+
+T = TypeVar("T")
+ReadinessCheck = Callable[[], Awaitable[str | None]]
+Headers = Mapping[str, str]
+
+log = logging.getLogger(__name__)
+
+# The duration of a stream depends on its client.
+_STREAMS = ("text/event-stream", "application/x-ndjson", "text/csv", "application/vnd.apache.arrow.stream")
+OTHER = "other"
+_SQL = ("POST", "/v1/sql")
+
+
+class ApiMetrics:
+    """The metrics of one API."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self.registry = registry
+        self.ready = gauge(metrics.READY, registry)
+        self.requests = counter(metrics.API_REQUESTS, registry)
+        self.seconds = histogram(metrics.API_SECONDS, registry)
+        self.in_progress = gauge(metrics.API_IN_PROGRESS, registry)
+        self.refused = counter(metrics.API_REFUSED, registry)
+        self.failed_logins = counter(metrics.FAILED_LOGINS, registry)
+        self.rows = counter(metrics.API_ROWS, registry)
+        self.sent = counter(metrics.API_BYTES, registry)
+        self.query_seconds = histogram(metrics.API_QUERY_SECONDS, registry)
+        self.live = gauge(metrics.API_LIVE, registry)
+        self.live_rows = counter(metrics.API_LIVE_ROWS, registry)
+        self.live_dropped = counter(metrics.API_LIVE_DROPPED, registry)
+
+
+@dataclass(slots=True)
+class Api:
+    """Everything that the routes need.
+
+    ``private_metrics``: only callers that may read the pipeline's state get metrics. ``rules`` returns the names of all alert
+    rules; blocking.
+    """
+
+    reader: ApiReader
+    cursors: CursorSigner
+    limits: Limits
+    access_control: AccessControl
+    counts: ApiMetrics
+    pool: ThreadPoolExecutor
+    ready: ReadinessCheck
+    max_in_flight: int
+    declaration: DeclarationAnswer = field(default_factory=DeclarationAnswer, kw_only=True)
+    private_metrics: bool = False
+    pipeline: Callable[[], Any] | None = None
+    live: LiveHub | None = None
+    rules: Callable[[], tuple[str, ...]] = tuple
+    sql: StatementRunner | None = None
+    # The windows of the declared tables.
+    windows: Mapping[str, Window] = field(default_factory=dict)
+    in_flight: int = field(default=0, init=False)
+
+    async def in_thread(self, work: Callable[..., T], *arguments: Any) -> T:
+        """Run blocking work in one of the API's threads."""
+        return await asyncio.get_running_loop().run_in_executor(self.pool, work, *arguments)
+
+    def enter(self) -> None:
+        """Register the start of a query.
+
+        Raises:
+            ApiError: too many queries are running.
+        """
+        if self.in_flight >= self.max_in_flight:
+            raise ApiError("busy", f"{self.in_flight:,} queries are running", retry_after_seconds=1, hint="retry later")
+        self.in_flight += 1
+
+    def leave(self) -> None:
+        """Register the end of a query."""
+        self.in_flight -= 1
+
+    @asynccontextmanager
+    async def entered(self) -> AsyncIterator[None]:
+        """Register a query for an ``async with`` block."""
+        self.enter()
+        try:
+            yield
+        finally:
+            self.leave()
+
+    @property
+    def revalidated(self) -> Headers:
+        """Headers of responses that caches must revalidate; with API keys, only private caches may store them."""
+        if self.access_control.open:
+            return {"Cache-Control": "no-cache"}
+        return {"Cache-Control": "private, no-cache", "Vary": "Authorization"}
+
+    def counted(self, table: str, batches: Iterator[Any]) -> Iterator[Any]:
+        """Yield batches and count their rows."""
+        rows = self.counts.rows.labels(table)
+        for batch in batches:
+            rows.inc(batch.num_rows)
+            yield batch
+
+
+async def api_of(request: Request) -> Api:
+    """Return the process's API."""
+    found: Api = request.app.state.api
+    return found
+
+
+_BEARER = HTTPBearer(auto_error=False, description="an API key, created by `fluvial keys add NAME --read …`")
+
+
+async def caller(request: Request, _shown: Annotated[Any, Depends(_BEARER)]) -> ReadAccess:
+    """Return what the caller may read; reject repeated parameters that are not lists."""
+    found: Api = request.app.state.api
+    access = found.access_control.authorize(request.headers.get("authorization"))
+    once_each(request.query_params.multi_items())
+    return access
+
+
+def once_each(items: list[tuple[str, str]]) -> None:
+    """Check that only list parameters are repeated.
+
+    Raises:
+        ApiError: another parameter is repeated.
+    """
+    seen: set[str] = set()
+    for name, _ in items:
+        if name in seen and name not in ("key", "rule"):
+            raise ApiError("bad-parameter", f"{name[:64]} is repeated", where=name[:64], hint="use it once")
+        seen.add(name)
+
+
+Caller = Annotated[ReadAccess, Depends(caller)]
+CurrentApi = Annotated[Api, Depends(api_of)]
+
+
+class RequestMetrics:
+    """Counts all requests, and logs unexpected errors."""
+
+    def __init__(self, app: ASGIApp, counts: ApiMetrics, clock: Callable[[], float] = time.perf_counter) -> None:
+        self._app = app
+        self._counts = counts
+        self._clock = clock
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Process and count a request."""
+        if scope["type"] != "http":
+            await self._app(scope, receive, send)
+            return
+        began, status, sent, streams, complete = self._clock(), 499, 0, False, False
+
+        async def counting(message: Message) -> None:
+            nonlocal status, sent, streams, complete
+            if message["type"] == "http.response.start":
+                status = message["status"]
+                kind = next((v for k, v in message["headers"] if k == b"content-type"), b"").decode()
+                streams = kind.startswith(_STREAMS)
+            elif message["type"] == "http.response.body":
+                sent += len(message.get("body", b""))
+                complete = not message.get("more_body", False)
+            await send(message)
+
+        self._counts.in_progress.inc()
+        try:
+            await self._app(scope, receive, counting)
+        except Exception:
+            log.exception("api: %s %s failed", scope["method"], route_of(scope))
+            if not complete:
+                raise  # the response has started: abort the connection, so that the client notices
+        finally:
+            self._counts.in_progress.dec()
+            route = route_of(scope)
+            self._counts.requests.labels(
+                route,
+                scope["method"] if scope["method"] == "GET" or (scope["method"], route) == _SQL else OTHER,
+                str(status),
+            ).inc()
+            self._counts.sent.labels(route).inc(sent)
+            if not streams:
+                self._counts.seconds.labels(route).observe(self._clock() - began)
+
+
+def route_of(scope: Scope) -> str:
+    """Return the pattern of a request's route."""
+    route = scope.get("route")
+    return str(getattr(route, "path", "")) or str(scope.get("root_path", "")) or OTHER

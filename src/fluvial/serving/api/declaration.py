@@ -1,0 +1,81 @@
+"""What ``GET /v1/declaration`` returns: the pipelines that run, as far as the caller may read them."""
+
+from pydantic import BaseModel, Field
+
+from fluvial.plan.graph import Catalog
+from fluvial.serving.api.access import ReadAccess, series_by_id
+from fluvial.serving.api.declared_graph import GraphNode, describe_graph
+from fluvial.serving.api.declared_tables import RAW_READINGS, DeclaredTable, describe_declared_tables
+from fluvial.settings import Settings
+from fluvial.stream_apps.shipped import DECLARATION as SHIPPED
+from fluvial.stream_apps.shipped import SENSOR_LATEST
+
+
+class DeclaredView(BaseModel):
+    """A view that runs."""
+
+    name: str
+    sql: str | None = Field(
+        description="its SELECT, which names other tables; null if the caller may not read `pipeline`"
+    )
+    sql_types: dict[str, str] = Field(description="by column")
+
+
+class DeclarationAnswer(BaseModel):
+    """The pipelines and views that run."""
+
+    tables: list[DeclaredTable] = []
+    views: list[DeclaredView] = []
+    graph: list[GraphNode] | None = Field(None, description="null if the caller may not read `pipeline`")
+    rules: list[str] = Field([], description="the alert rules whose alerts the caller may read")
+
+    def visible_to(self, access: ReadAccess) -> "DeclarationAnswer":
+        """Return it without anything that names a table which the caller may not read."""
+
+        def readable(name: str | None) -> str | None:
+            return name if name is not None and access.may_read(name) else None
+
+        tables = [
+            table.model_copy(
+                update={
+                    "rollups": list(filter(access.may_read, table.rollups)),
+                    "latest": readable(table.latest),
+                    "columns": [c.model_copy(update={"items_table": readable(c.items_table)}) for c in table.columns],
+                }
+            )
+            for table in self.tables
+            if access.may_read(table.name)
+        ]
+        return DeclarationAnswer(
+            tables=tables,
+            views=[
+                view if access.may_read("pipeline") else view.model_copy(update={"sql": None})
+                for view in self.views
+                if access.may_read(view.name)
+            ],
+            graph=self.graph if access.may_read("pipeline") else None,
+            rules=self.rules if access.grant.may_read("alerts") else [],
+        )
+
+
+def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAnswer:
+    """Describe the pipelines of ``worker.pipelines``; those of the user come before the shipped ones."""
+    shipped = {pipeline.name for pipeline in SHIPPED.pipelines}
+    pipelines = sorted(catalog.select(settings.worker.pipelines), key=lambda pipeline: pipeline.name in shipped)
+    names = {pipeline.name for pipeline in pipelines}
+    tables = describe_declared_tables(pipelines, series_by_id(catalog, "").tables)
+    views = catalog.select_views(settings.worker.pipelines)
+    graph = describe_graph(catalog, pipelines, views)
+    if settings.sink.raw_readings:
+        tables.append(
+            RAW_READINGS.model_copy(update={"latest": SENSOR_LATEST.name if SENSOR_LATEST.name in names else None})
+        )
+    return DeclarationAnswer(
+        tables=tables,
+        views=[
+            DeclaredView(name=view.name, sql=view.declared.select, sql_types=dict(view.layout.columns))
+            for view in views
+        ],
+        graph=graph,
+        rules=[node.name for node in graph if node.kind == "rule"],
+    )

@@ -1,0 +1,262 @@
+"""Response formats: negotiated by the ``format`` parameter or the Accept header (RFC 9110), encoded by Arrow.
+
+Whole columns are converted at once, without an object per cell.
+"""
+
+import contextlib
+import io
+import itertools
+import json
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.ipc
+
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.output.tabular import escape_formulas, escape_names, print_unusual, time_texts
+
+Format = Literal["json", "columns", "ndjson", "csv", "spreadsheet", "arrow"]
+MEDIA_TYPES: Mapping[Format, str] = {
+    "json": "application/json",
+    "columns": "application/vnd.fluvial.columns+json",
+    "ndjson": "application/x-ndjson",
+    "csv": "text/csv; charset=utf-8",
+    "spreadsheet": "text/csv; charset=utf-8",
+    "arrow": "application/vnd.apache.arrow.stream",
+}
+STREAMS: frozenset[Format] = frozenset({"ndjson", "csv", "spreadsheet", "arrow"})
+# All accepted media types, including alternative names.
+_BY_TYPE: Mapping[str, Format] = {
+    "application/json": "json",
+    "application/vnd.fluvial.columns+json": "columns",
+    "application/x-ndjson": "ndjson",
+    "application/ndjson": "ndjson",
+    "application/jsonl": "ndjson",
+    "text/csv": "csv",
+    "application/vnd.apache.arrow.stream": "arrow",
+}
+MAX_ACCEPT_LENGTH = 1_000
+
+CHUNK_ROWS = 5_000
+# For so few numbers, Python is faster than a call of Arrow's kernels.
+SMALL_BATCH_ROWS = 200
+_encode_small = json.JSONEncoder(separators=(",", ":"), allow_nan=False).encode
+
+
+def negotiate(named: Format | None, accept: str | None) -> Format:
+    """Return the response format: the named one, otherwise the one that Accept prefers; JSON by default.
+
+    Raises:
+        ApiError: no format is acceptable.
+    """
+    if named is not None:
+        return named
+    if not accept or not accept.strip():
+        return "json"
+    wanted = [
+        (quality, -i, kind)
+        for i, (kind, quality) in enumerate(_parse_accept(accept[:MAX_ACCEPT_LENGTH]))
+        if quality > 0
+    ]
+    refused = {kind for kind, quality in _parse_accept(accept[:MAX_ACCEPT_LENGTH]) if quality == 0}
+    for _, _, kind in sorted(wanted, reverse=True):
+        found = _format_for(kind, refused)
+        if found is not None:
+            return found
+    raise ApiError(
+        "not-acceptable",
+        f"no format matches {accept[:100]}",
+        where="Accept",
+        hint=f"accept one of {', '.join(_BY_TYPE)}",
+    )
+
+
+def accepts_gzip(encoding: str | None) -> bool:
+    """Return whether an Accept-Encoding header allows gzip."""
+    kinds = dict(_parse_accept((encoding or "")[:MAX_ACCEPT_LENGTH]))
+    return kinds.get("gzip", kinds.get("x-gzip", 0.0)) > 0
+
+
+def _format_for(kind: str, refused: set[str]) -> Format | None:
+    if kind in _BY_TYPE:
+        return _BY_TYPE[kind]
+    if kind in ("*/*", "application/*", "text/*"):
+        for known, form in _BY_TYPE.items():
+            if known not in refused and (kind == "*/*" or known.startswith(kind[:-1])):
+                return form
+    return None
+
+
+def _parse_accept(header: str) -> Sequence[tuple[str, float]]:
+    """Return the media ranges (or codings) of a header with their quality values; malformed ones have quality 0."""
+    found = []
+    for part in header.split(","):
+        kind, *parameters = (p.strip().lower() for p in part.split(";"))
+        quality = 1.0
+        for p in parameters:
+            name, _, value = p.partition("=")
+            if name.strip() == "q":
+                try:
+                    quality = float(value)
+                except ValueError:
+                    quality = 0.0
+        if kind:
+            found.append((kind, quality if 0 <= quality <= 1 else 0.0))
+    return found
+
+
+def json_cells(column: pa.Array) -> pa.Array:
+    """Return each value as JSON, as an Arrow string; NaN and infinities, which JSON lacks, are null."""
+    column = print_unusual(column)
+    kind = column.type
+    if pa.types.is_timestamp(kind) or pa.types.is_date(kind):
+        texts = pc.binary_join_element_wise('"', instants(column), '"', "")
+    elif _is_number(kind) or pa.types.is_decimal(kind):
+        texts = _finite(column).cast(pa.string())
+        if pa.types.is_floating(kind):
+            # Many parsers read -0 as an integer, and lose the sign.
+            texts = pc.if_else(pc.equal(texts, "-0"), "-0.0", texts)
+    elif pa.types.is_string(kind):
+        coded = column.dictionary_encode()
+        texts = pa.array([dumps(v) for v in coded.dictionary.to_pylist()], pa.string()).take(coded.indices)
+    elif pa.types.is_binary(kind):
+        texts = pa.array([None if v is None else f'"{v.hex()}"' for v in column.to_pylist()], pa.string())
+    else:
+        texts = pa.array([dumps(json_value(v)) for v in column.to_pylist()], pa.string())
+    return pc.fill_null(texts, "null")
+
+
+def json_rows(batch: pa.RecordBatch) -> pa.Array:
+    """Return each row as a JSON object, as an Arrow string."""
+    parts: list[Any] = []
+    for i, (name, column) in enumerate(zip(batch.schema.names, batch.columns, strict=True)):
+        parts += [f"{',' if i else '{'}{dumps(name)}:", json_cells(column)]
+    return pc.binary_join_element_wise(*parts, "}", "")
+
+
+def json_columns(column: pa.Array, edges: Sequence[int]) -> list[str]:
+    """Return the values between consecutive edges as comma-separated JSON, for charts: times as epoch ms, dates as text."""
+    if pa.types.is_timestamp(column.type):
+        column = column.cast(pa.timestamp("ms", column.type.tz), safe=False).cast(pa.int64())
+    if len(column) <= SMALL_BATCH_ROWS and _is_number(column.type) and not pa.types.is_float32(column.type):
+        values = column.to_pylist()
+        with contextlib.suppress(ValueError):  # a NaN or an infinity
+            return [_encode_small(values[begin:end])[1:-1] for begin, end in itertools.pairwise(edges)]
+    runs = pc.binary_join(pa.ListArray.from_arrays(pa.array(edges, pa.int32()), json_cells(column)), ",")
+    found: list[str] = runs.to_pylist()
+    return found
+
+
+def join_texts(texts: pa.Array, separator: str) -> str:
+    """Join the texts of an Arrow array."""
+    whole = pc.binary_join(pa.ListArray.from_arrays([0, len(texts)], texts), separator)
+    return str(whole[0].as_py())
+
+
+def instants(column: pa.Array) -> pa.Array:
+    """Return times as RFC 3339 and dates as ISO 8601 text; without milliseconds if all are zero."""
+    if pa.types.is_date(column.type):
+        return time_texts(column)
+    if column.type.tz != "UTC" or column.type.unit == "us":
+        texts = time_texts(column)
+        is_whole = pc.all(pc.match_substring_regex(texts, r"\.000(\D|$)")).as_py()
+        return pc.replace_substring(texts, ".000", "") if is_whole else texts
+    whole = column.cast(pa.timestamp("s"), safe=False)
+    exact = pc.all(pc.equal(whole.cast(pa.timestamp("ms")), column.cast(pa.timestamp("ms"), safe=False)))
+    seconds = whole if exact.as_py() in (True, None) else column.cast(pa.timestamp("ms"), safe=False)
+    return pc.binary_join_element_wise(pc.replace_substring(seconds.cast(pa.string()), " ", "T"), "Z", "")
+
+
+def ndjson(batches: Iterator[pa.RecordBatch]) -> Iterator[bytes]:
+    """Yield one line of JSON per row, in chunks of some thousand rows."""
+    for batch in batches:
+        for at in range(0, batch.num_rows, CHUNK_ROWS):
+            yield (join_texts(json_rows(batch.slice(at, CHUNK_ROWS)), "\n") + "\n").encode()
+
+
+def csv_cells(column: pa.Array) -> pa.Array:
+    """Return a column for CSV: times as text, lists as JSON."""
+    column = print_unusual(column)
+    if pa.types.is_timestamp(column.type) or pa.types.is_date(column.type):
+        return instants(column)
+    if pa.types.is_list(column.type) or pa.types.is_binary(column.type):
+        return pc.if_else(pc.is_valid(column), json_cells(column), None)
+    return column
+
+
+def spreadsheet_cells(column: pa.Array) -> pa.Array:
+    """Return a column for CSV that is opened in a spreadsheet: no text is read as a formula."""
+    return escape_formulas(csv_cells(column))
+
+
+def csv(
+    batches: Iterator[pa.RecordBatch], schema: pa.Schema, cells: Callable[[pa.Array], pa.Array] = csv_cells
+) -> Iterator[bytes]:
+    """Yield a header and one line per row; lists are JSON, nulls are empty."""
+    header = ['"' + name.replace('"', '""') + '"' for name in schema.names]
+    yield (",".join(header) + "\n").encode()
+    options = pyarrow.csv.WriteOptions(include_header=False)
+    for batch in batches:
+        out = io.BytesIO()
+        pyarrow.csv.write_csv(pa.RecordBatch.from_arrays([cells(c) for c in batch.columns], schema.names), out, options)
+        yield out.getvalue()
+
+
+def arrow(batches: Iterator[pa.RecordBatch], schema: pa.Schema) -> Iterator[bytes]:
+    """Yield an Arrow IPC stream, about one message at a time."""
+    out = io.BytesIO()
+    with pyarrow.ipc.new_stream(out, schema) as stream:
+        for batch in batches:
+            stream.write_batch(batch)
+            yield _drain(out)
+    yield _drain(out)
+
+
+def encode_stream(batches: Iterator[pa.RecordBatch], schema: pa.Schema, form: Format) -> Iterator[bytes]:
+    """Yield rows in one of the `STREAMS`."""
+    match form:
+        case "csv":
+            return csv(batches, schema)
+        case "spreadsheet":
+            escaped = pa.schema(zip(escape_names(schema.names), schema.types, strict=True))
+            return csv(batches, escaped, spreadsheet_cells)
+        case "arrow":
+            return arrow(batches, schema)
+        case _:
+            return ndjson(batches)
+
+
+def json_value(value: Any) -> Any:
+    """Convert a value to a type that JSON supports."""
+    if isinstance(value, float):
+        return value if math.isfinite(value) else None
+    if isinstance(value, Sequence) and not isinstance(value, str | bytes):
+        return [json_value(v) for v in value]
+    return value if value is None or isinstance(value, bool | int | str) else str(value)
+
+
+def _is_number(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_floating(kind) or pa.types.is_integer(kind) or pa.types.is_boolean(kind))
+
+
+def _finite(column: pa.Array) -> pa.Array:
+    """Replace NaN and infinities, which JSON does not support, by null."""
+    if not pa.types.is_floating(column.type):
+        return column
+    finite = pc.is_finite(column)
+    return column if pc.all(finite).as_py() in (True, None) else pc.if_else(finite, column, None)
+
+
+def _drain(out: io.BytesIO) -> bytes:
+    data = out.getvalue()
+    out.seek(0)
+    out.truncate()
+    return data
+
+
+def dumps(value: Any) -> str:
+    """Return a value as JSON, in UTF-8 and without spaces."""
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))

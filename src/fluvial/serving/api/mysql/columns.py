@@ -1,0 +1,84 @@
+"""Arrow columns in MySQL's types and text protocol."""
+
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from mysql_mimic.charset import CharacterSet
+from mysql_mimic.packets import make_column_definition_41
+from mysql_mimic.types import ColumnType, str_len
+
+from fluvial.serving.api.formats import json_cells
+from fluvial.serving.output.tabular import is_number
+
+_NULL = b"\xfb"
+_ANY_DECIMALS = 31
+
+
+@dataclass(frozen=True, slots=True)
+class MysqlType:
+    """A type as DDL names it, and as a result describes it."""
+
+    name: str
+    code: Any
+    length: int
+    decimals: int = 0
+
+    @property
+    def base_name(self) -> str:
+        """Its name without a length."""
+        return self.name.partition("(")[0]
+
+
+_TEXT = MysqlType("varchar(16383)", ColumnType.VAR_STRING, 4 * 16_383)
+
+
+def mysql_type(kind: pa.DataType) -> MysqlType:
+    """Return the type of a column. Lists are JSON, as text."""
+    types = (
+        (pa.types.is_boolean, MysqlType("tinyint(1)", ColumnType.TINY, 1)),
+        (_is_integer, MysqlType("bigint", ColumnType.LONGLONG, 20)),
+        (is_number, MysqlType("double", ColumnType.DOUBLE, 22, _ANY_DECIMALS)),
+        (pa.types.is_timestamp, MysqlType("datetime(6)", ColumnType.DATETIME, 26, 6)),
+        (pa.types.is_date, MysqlType("date", ColumnType.DATE, 10)),
+    )
+    return next((mysql for matches, mysql in types if matches(kind)), _TEXT)
+
+
+def _is_integer(kind: pa.DataType) -> bool:
+    """A view's sums of integers are decimals in Arrow, but results have them as integers."""
+    return bool(pa.types.is_integer(kind) or kind == pa.decimal128(38, 0))
+
+
+def column_packet(field: pa.Field) -> bytes:
+    """Return the description of a column of a result."""
+    kind = mysql_type(field.type)
+    packet: bytes = make_column_definition_41(
+        CharacterSet.utf8mb4,
+        name=field.name,
+        character_set=CharacterSet.utf8mb4 if kind is _TEXT else CharacterSet.binary,
+        column_length=kind.length,
+        column_type=kind.code,
+        decimals=kind.decimals,
+    )
+    return packet
+
+
+def row_packets(batch: pa.RecordBatch) -> list[bytes]:
+    """Return a packet for each row."""
+    columns = (_texts(column).cast(pa.binary()).to_pylist() for column in batch.columns)
+    cells = ([_NULL if text is None else str_len(text) for text in texts] for texts in columns)
+    return [b"".join(row) for row in zip(*cells, strict=True)]
+
+
+def _texts(column: pa.Array) -> pa.Array:
+    """Return values as text. Times are local, without their zone. NaN and infinities, which MySQL lacks, are null."""
+    kind = column.type
+    if pa.types.is_timestamp(kind):
+        return pc.replace_substring(pc.strftime(column, "%Y-%m-%d %H:%M:%S"), ".000000", "")
+    if pa.types.is_list(kind):
+        return pc.if_else(pc.is_valid(column), json_cells(column), None)
+    if pa.types.is_floating(kind):
+        column = pc.if_else(pc.is_finite(column), column, None)
+    return (column.cast(pa.int8()) if pa.types.is_boolean(kind) else column).cast(pa.string())

@@ -1,0 +1,522 @@
+"""From a request to its rows: find the table, plan the query, read its pages, and send them as one body or as a stream.
+
+Reading blocks. A streamed chunk is made in a thread when the client has taken the one before. So memory is bounded by a
+chunk and the pages read ahead, a slow client delays only its own response and holds no thread, and reading stops when the
+client disconnects.
+"""
+
+import asyncio
+import contextlib
+import gzip
+import hashlib
+import zlib
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, replace
+from datetime import date, datetime
+from threading import Lock
+from typing import Any
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from starlette.responses import StreamingResponse
+from starlette.types import Receive, Scope, Send
+
+from fluvial.declare.calendars import load_zone
+from fluvial.errors import FluvialError
+from fluvial.formats.columnar.arrow import KeyTextError
+from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.serving.api.access import ReadAccess
+from fluvial.serving.api.formats import MEDIA_TYPES, Format, dumps, join_texts, json_columns, json_rows
+from fluvial.serving.api.parameters import AUTO, CursorSigner, RowsRequest, missing_bound
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.api.reader import ApiReader
+from fluvial.serving.output.tabular import in_zone
+from fluvial.serving.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
+from fluvial.serving.query.fill import Fill, FillingReader, filled_table, parse_fill, seen_in_catalogue
+from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError, parse_keys
+from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow, Window
+
+# Columns that are also read, to determine whether the response can still change.
+_SETTLED = ("window_end", "final")
+# Events no longer change a settled response, but replays can, and so can a sink that repeats a rejected batch after writing
+# newer rows.
+SETTLED_SECONDS = 60
+GZIP_LEVEL = 1
+MIN_GZIP_BYTES = 1_000
+
+_GZIP_FORMAT = 31
+# Smaller chunks are not worth a switch to a thread.
+CHUNK_BYTES = 64 << 10
+
+
+@dataclass(frozen=True, slots=True)
+class PlannedQuery:
+    """A planned query of a table; ``query`` reads some more columns than the response's ``columns``."""
+
+    table: QueryTable
+    query: Query
+    columns: tuple[str, ...]
+    canonical: str
+    consistency: str | None
+    fill: Fill | None = None
+    zone: str | None = None
+
+    @property
+    def schema(self) -> pa.Schema:
+        """The Arrow schema of the response."""
+        kinds = self.table.arrow_types
+        schema = pa.schema([(name, kinds[name]) for name in self.columns])
+        return schema if self.zone is None else in_zone(schema.empty_table(), self.zone).schema
+
+    def rows_of(self, page: Page) -> pa.RecordBatch:
+        """Return the rows of a page as the response has them."""
+        return in_zone(page.batch.select(list(self.columns)), self.zone)
+
+    def key_texts(self, number: int) -> tuple[str, ...]:
+        """The parts of a key, as text."""
+        return tuple(str(part) for part in self.query.keys[number])
+
+
+def plan_query(
+    reader: ApiReader,
+    request: RowsRequest,
+    cursors: CursorSigner,
+    access: ReadAccess,
+    windows: Mapping[str, Window] | None = None,
+) -> PlannedQuery:
+    """Find the table, validate the request against it, and plan the query. ``windows`` are those of the declared tables.
+
+    Raises:
+        ApiError: a table or column does not exist, a key does not match, access is denied, or the cursor is invalid.
+    """
+    place = cursors.read(request.canonical, request.cursor) if request.cursor is not None else None
+    table = _table(reader, request, None if place is None else place[0], access)
+    asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
+    if request.span is None and table.bucket is not None and table.layout is None and not asks_for_newest:
+        raise missing_bound("from")
+    table, fill = _filled(table, request, (windows or {}).get(table.name))
+    _check_columns(table, request)
+    after = None if place is None else _position(place)
+    names = [name for name, _ in table.key]
+    keyed = names if len(request.keys) > 1 or not request.columns else []
+    requested_columns = request.columns or tuple(name for name, _ in table.columns if name != table.bucket_column)
+    columns = tuple(
+        dict.fromkeys(filter(None, (*keyed, table.time, *requested_columns)) if request.columns else requested_columns)
+    )
+    known = {name for name, _ in table.columns}
+    read = (*columns, *(c for c in _SETTLED if c in known))
+    span = request.span
+    if span and request.zone:
+        span = TimeRange(*(table.localize(bound, load_zone(request.zone)) for bound in (span.begin, span.end)))
+    try:
+        query = plan(
+            table, request.keys, span, columns=tuple(dict.fromkeys(read)), order=request.order,
+            limit=request.limit, after=after,
+        )  # fmt: skip
+    except KeyTextError as e:
+        raise ApiError("bad-key", e.message[:300], where="key", hint=e.hint) from None
+    except QueryError as e:
+        kind = "too-much" if isinstance(e, QueryTooLargeError) else "bad-parameter"
+        raise ApiError(kind, e.message[:300], hint=e.hint) from None
+    for key in query.keys:
+        access.check_series(key)
+    return PlannedQuery(table, query, columns, request.canonical, request.consistency, fill, request.zone)
+
+
+def _filled(table: QueryTable, request: RowsRequest, window: Window | None) -> tuple[QueryTable, Fill | None]:
+    if request.fill is None:
+        return table, None
+    aligned = window if isinstance(window, AlignedWindow) else None
+    try:
+        return filled_table(table), parse_fill(table, aligned, request.fill, request.max_age)
+    except FluvialError as e:
+        where = "fill" if isinstance(e, QueryError) else "max_age"
+        raise ApiError("bad-parameter", e.message[:300], where=where, hint=e.hint) from None
+
+
+def batches(reader: ApiReader, planned: PlannedQuery) -> Iterator[pa.RecordBatch]:
+    """Yield the rows, with the columns of the response only.
+
+    Raises:
+        ApiError: Cassandra does not respond.
+    """
+    for page in pages(reader, planned.query, planned.consistency, planned.fill):
+        yield planned.rows_of(page)
+
+
+def pages(reader: ApiReader, query: Query, consistency: str | None, fill: Fill | None = None) -> Iterator[Page]:
+    """Yield the pages of a query; errors of the reader become an `ApiError`.
+
+    Raises:
+        ApiError: Cassandra does not respond.
+    """
+    try:
+        if fill is None:
+            yield from reader.pages(query, consistency)
+        else:
+            seen = seen_in_catalogue(lambda key: reader.series(query.table.name, key, None, 1, consistency))
+            yield from FillingReader(fill, lambda stored: reader.pages(stored, consistency), seen).pages(query)
+    except QueryError as e:
+        raise unavailable(e, query.table.name, consistency) from e
+
+
+def tables(reader: ApiReader) -> Sequence[QueryTable]:
+    """Return all tables.
+
+    Raises:
+        ApiError: Cassandra does not respond.
+    """
+    try:
+        return reader.tables()
+    except QueryError as e:
+        raise unavailable(e, "its tables") from e
+
+
+def rules(load: Callable[[], tuple[str, ...]]) -> tuple[str, ...]:
+    """Return the names of all alert rules.
+
+    Raises:
+        ApiError: Cassandra does not respond.
+    """
+    try:
+        return load()
+    except QueryError as e:
+        raise unavailable(e, "alerts") from e
+
+
+def next_cursor(
+    reader: ApiReader, planned: PlannedQuery, rows: int, last: Position | None, cursors: CursorSigner
+) -> str | None:
+    """Return the cursor of the next response, or None if there are no more rows."""
+    query = planned.query
+    if last is None or not query.limit or rows < query.limit:
+        return None
+    more = replace(query, columns=(query.table.time or query.columns[0],), limit=1, after=last)
+    if next(iter(pages(reader, more, planned.consistency, planned.fill)), None) is None:
+        return None
+    return cursors.make(planned.canonical, _place(query.table.name, last))
+
+
+def unavailable(e: QueryError, table: str, consistency: str | None = None) -> ApiError:
+    """Return the error for the client when Cassandra does not respond; the cause is only logged."""
+    if not isinstance(e, NoAnswerError):
+        return ApiError("unavailable", e.message, retry_after_seconds=2, hint=e.hint)
+    level = f" at consistency {consistency}" if consistency else ""
+    return ApiError(
+        "unavailable", f"Cassandra does not respond to queries of {table}{level}", retry_after_seconds=2,
+        hint="retry; a shorter time range, fewer keys or a lower consistency level may help",
+    )  # fmt: skip
+
+
+def find_table(tables: Sequence[QueryTable], name: str, access: ReadAccess) -> QueryTable:
+    """Return a table that the caller may read.
+
+    Raises:
+        ApiError: the table does not exist, or access to it is denied.
+    """
+    access.check_table(name)
+    for table in tables:
+        if table.name == name:
+            return table
+    names = ", ".join(t.name for t in tables if access.may_read(t.name))
+    raise ApiError("unknown-table", f"there is no table {name}", where="table", hint=f"available: {names or 'none'}")
+
+
+def check_keys(table: str, names: Sequence[str], keys: Sequence[tuple[str, ...]]) -> None:
+    """Check the number of parts of each key.
+
+    Raises:
+        ApiError: a key has more or fewer parts than the keys of the table.
+    """
+    for key in keys:
+        if not names and key != ("",):
+            raise ApiError("bad-key", f"{table} is a total and has no keys", where="key", hint="leave key out")
+        if names and len(key) != len(names):
+            raise ApiError(
+                "bad-key", f"a key of {table} consists of {' and '.join(names)}; {','.join(key)[:100]!r} has {len(key)} parts",
+                where="key", hint=f"use key={','.join(names)}; a comma within a part is %2C, in a URL %252C",
+            )  # fmt: skip
+
+
+def stored_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> Sequence[tuple[Any, ...]]:
+    """Return keys as a table has them. In a view, several texts mean the same key, such as 1.5 and 1.50.
+
+    Raises:
+        ApiError: a text is no value of its column.
+    """
+    if table.layout is None or not table.key:
+        return keys
+    from fluvial.stream_apps.views.results.values import key_cells  # loads DuckDB
+
+    try:
+        return key_cells(table.layout, parse_keys(table, keys))
+    except KeyTextError as e:
+        raise ApiError("bad-key", e.message[:300], where="key", hint=e.hint) from None
+
+
+def _table(reader: ApiReader, request: RowsRequest, chosen: str | None, access: ReadAccess) -> QueryTable:
+    if not request.table.endswith(AUTO) or chosen is not None:
+        return find_table(tables(reader), chosen or request.table, access)
+    if request.span is None:
+        raise missing_bound("from")
+    base, known = request.table.removesuffix(AUTO), tables(reader)
+    family = [t for t in known if t.name.rpartition("_")[0] == base]
+    readable = [t for t in family if access.may_read(t.name)]
+    if family and not readable:
+        access.check_table(family[0].name)
+    try:
+        return reader.finest(readable, base, request.span, request.max_points)
+    except QueryError as e:
+        if isinstance(e, NoAnswerError):
+            raise unavailable(e, request.table) from e
+        bases = sorted(
+            {t.name.rpartition("_")[0] for t in known if t.window_ms is not None and access.may_read(t.name)}
+        )
+        raise ApiError(
+            "unknown-table", f"there is no table {base}_minute, {base}_hour or similar", where="table",
+            hint=f"available: {', '.join(bases) or 'none'}",
+        ) from None  # fmt: skip
+
+
+def _check_columns(table: QueryTable, request: RowsRequest) -> None:
+    if table.key and table.time and not request.keys:
+        parts = ",".join(name for name, _ in table.key)
+        raise ApiError("bad-parameter", f"key is required for {table.name}", where="key", hint=f"use key={parts}")
+    check_keys(table.name, tuple(name for name, _ in table.key), request.keys)
+    known = [name for name, _ in table.columns]
+    unknown = [c[:64] for c in request.columns if c not in table.arrow_types]
+    if unknown:
+        raise ApiError(
+            "bad-parameter", f"{table.name} has no column {', '.join(unknown)[:200]}", where="columns",
+            hint=f"its columns are {', '.join(known)}",
+        )  # fmt: skip
+
+
+def _place(table: str, last: Position) -> list[Any]:
+    return [table, last.key, [_to_json(v) for v in last.row]]
+
+
+def _position(place: list[Any]) -> Position:
+    _, key, row = place
+    return Position(key, tuple(_from_json(v) for v in row))
+
+
+def _to_json(value: Any) -> Any:
+    """Encode a value as JSON; of the types of clustering columns, JSON only lacks times and dates."""
+    if isinstance(value, datetime):
+        return {"ms": ms_from_datetime(value)}
+    return {"date": value.isoformat()} if isinstance(value, date) else value
+
+
+def _from_json(value: Any) -> Any:
+    if not isinstance(value, dict):
+        return value
+    if "ms" in value:
+        return datetime_from_ms(value["ms"])
+    return date.fromisoformat(value["date"])
+
+
+@dataclass(frozen=True, slots=True)
+class WholeBody:
+    """A complete response. ``etag`` is only set if all rows are final and there is no cursor, which differs each time.
+
+    ``settled``: in addition, no event can add a row.
+    """
+
+    content: bytes
+    media_type: str
+    rows: int
+    table: str
+    etag: str | None
+    settled: bool
+    packed: bool
+
+    def headers(self, *, shared: bool) -> dict[str, str]:
+        """Return its headers; ``shared`` allows shared caches to store it, as no API key is needed to read it."""
+        scope = "public" if shared else "private"
+        headers = {"Cache-Control": f"{scope}, max-age={SETTLED_SECONDS}" if self.settled else f"{scope}, no-cache"}
+        headers["Vary"] = "Accept, Accept-Encoding" + ("" if shared else ", Authorization")
+        if self.etag:
+            headers["ETag"] = self.etag
+        if self.packed:
+            headers["Content-Encoding"] = "gzip"
+        return headers
+
+
+def whole_body(
+    reader: ApiReader, planned: PlannedQuery, form: Format, cursors: CursorSigner, *, packed: bool
+) -> WholeBody:
+    """Read all rows of a query, up to its limit, and encode them.
+
+    Raises:
+        ApiError: Cassandra does not respond.
+    """
+    found = list(pages(reader, planned.query, planned.consistency, planned.fill))
+    rows = sum(p.batch.num_rows for p in found)
+    cursor = next_cursor(reader, planned, rows, found[-1].last if found else None, cursors)
+    text = _columns(planned, found, cursor) if form == "columns" else _rows(planned, found, cursor)
+    content = text.encode()
+    etag = None
+    packed = packed and len(content) >= MIN_GZIP_BYTES
+    final = cursor is None and planned.table.final and _all_final(found)
+    if final:
+        digest = hashlib.sha256(content).hexdigest()[:32]
+        etag = f'"{digest}{"-gzip" if packed else ""}"'
+    if packed:
+        content = gzip.compress(content, GZIP_LEVEL, mtime=0)
+    settled = final and _is_settled(planned, found)
+    return WholeBody(content, MEDIA_TYPES[form], rows, planned.table.name, etag, settled, packed)
+
+
+def matches(if_none_match: str | None, etag: str | None) -> bool:
+    """Return whether an If-None-Match header matches the current response (weak comparison, RFC 9110)."""
+    if if_none_match is None or etag is None:
+        return False
+    named = {tag.strip().removeprefix("W/") for tag in if_none_match.split(",")}
+    return etag in named or "*" in named
+
+
+def _head(planned: PlannedQuery) -> str:
+    span = planned.query.range
+    return f'"table":{dumps(planned.table.name)},"from":"{iso(span.begin)}","to":"{iso(span.end)}"'
+
+
+def _rows(planned: PlannedQuery, found: list[Page], cursor: str | None) -> str:
+    rows = ",".join(join_texts(json_rows(planned.rows_of(p)), ",") for p in found)
+    return f'{{{_head(planned)},"columns":{dumps(list(planned.columns))},"rows":[{rows}],"next":{dumps(cursor)}}}'
+
+
+def _columns(planned: PlannedQuery, found: list[Page], cursor: str | None) -> str:
+    """Encode all keys from the first to the last one of the response, including those without rows."""
+    names = [name for name, _ in planned.table.key] if any(planned.query.keys) else []
+    shown = [c for c in planned.columns if c not in names]
+    first = planned.query.after.key if planned.query.after else 0
+    end = found[-1].last.key + 1 if found and cursor else len(planned.query.keys)
+    # For each key and column, the values of each page with rows.
+    texts: dict[int, list[list[str]]] = {number: [[] for _ in shown] for number in range(first, end)}
+    for page in found:
+        edges = [0, *(end for _, end in page.runs)]
+        columns = [json_columns(page.batch.column(name), edges) for name in shown]
+        for (number, _), *values in zip(page.runs, *columns, strict=True):
+            for held, text in zip(texts[number], values, strict=True):
+                held.append(text)
+    labels = [dumps(name) for name in shown]
+    series = []
+    for number, columns in texts.items():
+        arrays = (f"{label}:[{','.join(parts)}]" for label, parts in zip(labels, columns, strict=True))
+        series.append(f'{{"key":{dumps(planned.key_texts(number))},"columns":{{{",".join(arrays)}}}}}')
+    return f'{{{_head(planned)},"series":[{",".join(series)}],"next":{dumps(cursor)}}}'
+
+
+def _all_final(found: list[Page]) -> bool:
+    if not found or "final" not in found[0].batch.schema.names:
+        return False
+    return all(pc.all(p.batch.column("final")).as_py() for p in found)
+
+
+def _is_settled(planned: PlannedQuery, found: list[Page]) -> bool:
+    """Return whether each key has a final row whose window ends at or after the range: no event can change earlier rows.
+
+    If several series share a key (the sensors of a site), the row of one does not prove this for the others.
+    """
+    if planned.table.window_ms is None or planned.table.then or "window_end" not in found[0].batch.schema.names:
+        return False
+    latest: dict[int, float] = {}
+    for page in found:
+        ends, begin = page.batch.column("window_end").cast(pa.int64()).to_numpy(zero_copy_only=False), 0
+        for number, end in page.runs:
+            # Rows are ordered by time, so the latest end is that of the first or the last row.
+            latest[number] = max(latest.get(number, 0), ends[begin], ends[end - 1])
+            begin = end
+    until = planned.query.range.end.timestamp() * 1_000
+    return planned.query.after is None and all(latest.get(i, 0) >= until for i in range(len(planned.query.keys)))
+
+
+class ChunkReader:
+    """An iterator whose steps run in threads, one at a time. It can be closed during a step."""
+
+    def __init__(self, made: Iterator[bytes], pool: ThreadPoolExecutor) -> None:
+        self._made = made
+        self._pool = pool
+        self._lock = Lock()
+        self._ended = False
+
+    async def next(self) -> bytes | None:
+        """Return the next chunk, or None after the last one."""
+        if self._ended:
+            return None
+        return await asyncio.get_running_loop().run_in_executor(self._pool, self.step)
+
+    def close(self) -> None:
+        """Stop reading; does not wait."""
+        with contextlib.suppress(RuntimeError):  # the process is exiting: its threads have ended
+            self._pool.submit(self._close)
+
+    def step(self) -> bytes | None:
+        """Create the next chunk, at least `CHUNK_BYTES` long unless it is the last one. Blocking."""
+        parts: list[bytes] = []
+        size = 0
+        with self._lock:
+            while size < CHUNK_BYTES and not self._ended:
+                part = next(self._made, None)
+                if part is None:
+                    self._ended = True
+                else:
+                    parts.append(part)
+                    size += len(part)
+        return b"".join(parts) if parts else None
+
+    def _close(self) -> None:
+        with self._lock:
+            self._ended = True
+            close: Any = getattr(self._made, "close", None)
+            if close is not None:
+                close()
+
+
+class StreamedResponse(StreamingResponse):
+    """A response of chunks. However it ends, the chunks are closed and ``ended`` is called.
+
+    ``check`` is called before each chunk is sent; an exception aborts the response.
+    """
+
+    def __init__(
+        self,
+        first: bytes | None,
+        chunks: ChunkReader,
+        media_type: str,
+        headers: Mapping[str, str],
+        check: Callable[[], None],
+        ended: Callable[[], None],
+    ) -> None:
+        super().__init__(_all(first, chunks, check), media_type=media_type, headers=dict(headers))
+        self._chunks = chunks
+        self._ended = ended
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the chunks."""
+        try:
+            await super().__call__(scope, receive, send)
+        finally:
+            self._chunks.close()
+            self._ended()
+
+
+def gzip_chunks(chunks: Iterator[bytes]) -> Iterator[bytes]:
+    """Yield chunks, compressed as one gzip member."""
+    packer = zlib.compressobj(GZIP_LEVEL, zlib.DEFLATED, _GZIP_FORMAT)
+    for chunk in chunks:
+        packed = packer.compress(chunk) + packer.flush(zlib.Z_SYNC_FLUSH)
+        if packed:
+            yield packed
+    yield packer.flush()
+
+
+async def _all(first: bytes | None, chunks: ChunkReader, check: Callable[[], None]) -> AsyncIterator[bytes]:
+    chunk = first
+    while chunk is not None:
+        check()
+        if chunk:
+            yield chunk
+        chunk = await chunks.next()

@@ -1,0 +1,215 @@
+"""Where the API reads from: the `ApiReader` protocol, and Cassandra through a session that can only execute SELECTs.
+
+All calls block; the application makes them in threads.
+"""
+
+import copy
+import re
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from typing import Any, Protocol
+
+import pyarrow as pa
+from cassandra import ConsistencyLevel
+from cassandra.query import SimpleStatement
+
+from fluvial.errors import FluvialError
+from fluvial.plan.graph import Catalog
+from fluvial.serving.alerts.stored import rules_with_alerts
+from fluvial.serving.query import (
+    Page,
+    Query,
+    QueryTable,
+    TimeRange,
+    describe_tables,
+    non_empty_tables,
+    read_pages,
+    resolve,
+    series,
+)
+from fluvial.serving.query.plan import NoAnswerError
+from fluvial.settings import ApiSettings, CassandraSettings
+from fluvial.storage.cassandra import DRIVER_ERRORS
+
+# The number of cached statements. They differ by table, columns and order.
+PREPARED = 500
+TABLES_SECONDS = 1.0
+FILLED_SECONDS = 10.0
+# Limits of what a stream holds for a slow client. With the reader's defaults, 50 streams of 200 keys each took 1.2 GB.
+STREAM_ROWS = 5_000
+STREAMED_AHEAD = 8
+# The columns of views can have any name.
+_QUOTED_NAME = re.compile(r'"[^"]*"')
+
+
+class ApiReader(Protocol):
+    """A source of tables and rows. All methods raise `fluvial.serving.query.QueryError` if it does not respond."""
+
+    def tables(self) -> Sequence[QueryTable]:
+        """Return the tables that can be read by key and time."""
+        ...
+
+    def finest(self, tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
+        """Return the finest of the tables ``<base>_…`` with at most ``max_points`` rows per key in a time range."""
+        ...
+
+    def pages(self, query: Query, consistency: str | None) -> Iterator[Page]:
+        """Yield the rows of a query, in its order, in bounded pages."""
+        ...
+
+    def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
+        """Return series of a table, ordered by their text; columns key, first_seen, last_seen."""
+        ...
+
+
+class NotASelectError(FluvialError):
+    """A read-only session can only execute SELECTs."""
+
+
+class SelectSession:
+    """A driver session that only executes SELECTs, and prepares each statement once.
+
+    All other attributes are those of the session. ``consistency`` applies to statements without a level.
+    """
+
+    def __init__(
+        self, session: Any, consistency: str | None = None, prepared: "PreparedStatements | None" = None
+    ) -> None:
+        self._session = session
+        self._level = None if consistency is None else ConsistencyLevel.name_to_value[consistency]
+        self._prepared = prepared or PreparedStatements(session)
+
+    def __getattr__(self, name: str) -> Any:
+        """Return an attribute of the driver's session."""
+        return getattr(self._session, name)
+
+    def at(self, consistency: str | None) -> "SelectSession":
+        """Return the same session with another consistency level; None is the session's default."""
+        return SelectSession(self._session, consistency, self._prepared)
+
+    def prepare(self, cql: str) -> Any:
+        """Return a prepared statement that the caller may change.
+
+        Raises:
+            NotASelectError: it is not a SELECT.
+        """
+        statement = copy.copy(self._prepared.statement(only_select(cql)))
+        if self._level is not None:
+            statement.consistency_level = self._level
+        return statement
+
+    def execute(self, statement: Any, *arguments: Any, **named: Any) -> Any:
+        """Execute a SELECT, like the session's own method."""
+        return self._session.execute(self._checked(statement), *arguments, **named)
+
+    def execute_async(self, statement: Any, *arguments: Any, **named: Any) -> Any:
+        """Execute a SELECT, like the session's own method."""
+        return self._session.execute_async(self._checked(statement), *arguments, **named)
+
+    def _checked(self, statement: Any) -> Any:
+        if isinstance(statement, str):
+            return SimpleStatement(only_select(statement), consistency_level=self._level, is_idempotent=True)
+        prepared = getattr(statement, "prepared_statement", statement)
+        only_select(prepared.query_string)
+        return statement
+
+
+class PreparedStatements:
+    """The prepared SELECTs of a session, least recently used ones evicted."""
+
+    def __init__(self, session: Any) -> None:
+        self._session = session
+        self._known: OrderedDict[str, Any] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def statement(self, cql: str) -> Any:
+        """Return a prepared statement. Threads share it, so it must not be changed."""
+        with self._lock:
+            if cql in self._known:
+                self._known.move_to_end(cql)
+                return self._known[cql]
+        made = self._session.prepare(cql)
+        made.is_idempotent = True
+        with self._lock:
+            self._known[cql] = made
+            while len(self._known) > PREPARED:
+                self._known.popitem(last=False)
+        return made
+
+
+class CassandraReader:
+    """Implements `fluvial.serving.api.reader.ApiReader`."""
+
+    def __init__(self, session: Any, keyspace: str) -> None:
+        self._session = SelectSession(session)
+        self._keyspace = keyspace
+        self._tables: Sequence[QueryTable] = ()
+        self._until = 0.0
+        # By table: whether it has rows, and until when this is considered valid.
+        self._has_rows: dict[str, tuple[float, bool]] = {}
+
+    def tables(self) -> Sequence[QueryTable]:
+        """Return the tables that can be read by key and time. The result is cached for one second."""
+        if time.monotonic() >= self._until:
+            self._tables = describe_tables(self._session, self._keyspace)
+            self._until = time.monotonic() + TABLES_SECONDS
+        return self._tables
+
+    def probe(self) -> None:
+        """Execute a minimal query.
+
+        Raises:
+            QueryError: Cassandra does not answer.
+        """
+        try:
+            self._session.execute("SELECT key FROM system.local")
+        except DRIVER_ERRORS as e:
+            raise NoAnswerError(f"Cassandra does not answer: {type(e).__name__}") from None
+
+    def finest(self, tables: Sequence[QueryTable], base: str, span: TimeRange, max_points: int) -> QueryTable:
+        """Return the finest of the tables ``<base>_…`` that has at most ``max_points`` rows per key in a range.
+
+        Empty tables are ignored unless all are empty: raw readings are only stored if the sink is configured to.
+        """
+        now = time.monotonic()
+        unknown = [t for t in tables if self._has_rows.get(t.name, (0.0, False))[0] <= now]
+        filled = non_empty_tables(self._session, unknown)
+        self._has_rows |= {t.name: (now + FILLED_SECONDS, t in filled) for t in unknown}
+        return resolve([t for t in tables if self._has_rows[t.name][1]] or tables, base, span, max_points)
+
+    def pages(self, query: Query, consistency: str | None) -> Iterator[Page]:
+        """Yield the rows of a query. Streams are read in small batches, as rows wait in memory for the client."""
+        if query.limit:
+            return read_pages(self._session, query, consistency=consistency)
+        return read_pages(self._session, query, consistency=consistency, batch_rows=STREAM_ROWS, ahead=STREAMED_AHEAD)
+
+    def alert_rules(self, catalog: Catalog) -> tuple[str, ...]:
+        """Return the declared alert rules, and former ones that have alerts."""
+        declared = set(catalog.alert_sources)
+        return tuple(sorted(declared | set(rules_with_alerts(self._session, self._keyspace))))
+
+    def series(self, table: str, prefix: str, after: str | None, limit: int, consistency: str | None) -> pa.Table:
+        """Return series of a table."""
+        at = self._session.at(consistency)
+        return series(at, self._keyspace, table=table, prefix=prefix, after=after, limit=limit)
+
+
+def only_select(cql: str) -> str:
+    """Check that a statement is a single SELECT, and return it.
+
+    Raises:
+        NotASelectError: it is not.
+    """
+    if not cql.lstrip()[:7].upper() == "SELECT " or ";" in _QUOTED_NAME.sub("", cql):
+        raise NotASelectError(f"not a SELECT: {cql[:60]}", hint="the API only reads")
+    return cql
+
+
+def reading_settings(cassandra: CassandraSettings, api: ApiSettings) -> CassandraSettings:
+    """Return the settings of a session with the API's read-only role, if one is configured."""
+    if api.cassandra_username is None:
+        return cassandra
+    login = (api.cassandra_username, api.cassandra_password, api.cassandra_password_file)
+    return cassandra.model_copy(update=dict(zip(("username", "password", "password_file"), login, strict=True)))

@@ -1,0 +1,366 @@
+"""Routes of tables, series, rows, live rows, the pipeline and alerts.
+
+FastAPI documents the parameters of rows, but they are validated as one model: parameter by parameter, validation takes as
+long as everything else that the event loop does for a request.
+"""
+
+import asyncio
+import dataclasses
+import json
+import time
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from contextlib import AsyncExitStack
+from datetime import datetime
+from typing import Annotated, Any, get_origin
+
+from fastapi import APIRouter, Query, Request
+from fastapi.exceptions import RequestValidationError
+from fastapi.routing import APIRoute
+from pydantic import BaseModel, ValidationError
+from starlette.responses import JSONResponse, Response, StreamingResponse
+from starlette.types import Receive, Scope, Send
+
+from fluvial.errors import FluvialError
+from fluvial.serving.api import queries
+from fluvial.serving.api.access import KeyCheck, ReadAccess
+from fluvial.serving.api.context import Api, Caller, CurrentApi, api_of, caller
+from fluvial.serving.api.formats import (
+    MEDIA_TYPES,
+    STREAMS,
+    Format,
+    accepts_gzip,
+    dumps,
+    encode_stream,
+    json_cells,
+    json_rows,
+    negotiate,
+)
+from fluvial.serving.api.live import LiveEvent, parse_last_event_id, revoked_event
+from fluvial.serving.api.openapi import LIVE, PROBLEMS, ROWS, AlertsAnswer, RowsAnswer, SeriesAnswer, TablesAnswer
+from fluvial.serving.api.parameters import (
+    AlertsParameters,
+    LiveParameters,
+    NoParameters,
+    RowsParameters,
+    RowsRequest,
+    SeriesParameters,
+    keys,
+    rows_request,
+    span,
+)
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.api.queries import (
+    ChunkReader,
+    PlannedQuery,
+    StreamedResponse,
+    WholeBody,
+    batches,
+    gzip_chunks,
+    matches,
+    pages,
+    plan_query,
+    whole_body,
+)
+from fluvial.serving.query import QueryError, QueryTable, iso, key_text
+
+tables_router = APIRouter(responses=PROBLEMS)
+
+
+@tables_router.get("/v1/tables", response_model=TablesAnswer, summary="Tables")
+async def tables(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+    """All tables that the caller may read, with key, columns and window length."""
+    found = await api.in_thread(queries.tables, api.reader)
+    return JSONResponse({"tables": [_shown(t) for t in found if access.may_read(t.name)]}, headers=api.revalidated)
+
+
+@tables_router.get("/v1/series", response_model=SeriesAnswer, summary="Series of a table")
+async def series(parameters: Annotated[SeriesParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+    """The keys that have rows in a table, with their first and last hour, ordered by text unless it has no time."""
+    canonical = json.dumps(["series", parameters.table, parameters.prefix])
+    after = api.cursors.read(canonical, parameters.cursor) if parameters.cursor is not None else None
+
+    def answer() -> str:
+        table = queries.find_table(queries.tables(api.reader), parameters.table, access)
+        prefix = access.narrowed(parameters.prefix)
+        if prefix is None:
+            return '{"series":[],"next":null}'
+        try:
+            found = api.reader.series(table.name, prefix, after, parameters.limit + 1, parameters.consistency)
+        except QueryError as e:
+            raise queries.unavailable(e, f"the series of {table.name}", parameters.consistency) from e
+        shown = found.slice(0, parameters.limit).combine_chunks()
+        keys = shown.column("key").to_pylist()
+        more = found.num_rows > parameters.limit
+        columns = (_texts(shown, "first_seen"), _texts(shown, "last_seen"))
+        rows = (
+            f'{{"key":{dumps(key)},"first_seen":{first},"last_seen":{last}}}'
+            for key, first, last in zip(keys, *columns, strict=True)
+        )
+        cursor = api.cursors.make(canonical, key_text(keys[-1])) if more else None
+        return f'{{"series":[{",".join(rows)}],"next":{dumps(cursor)}}}'
+
+    async with api.entered():
+        return Response(await api.in_thread(answer), media_type="application/json", headers=api.revalidated)
+
+
+def _texts(table: Any, name: str) -> list[str]:
+    column = table.column(name)
+    return list(json_cells(column.chunk(0)).to_pylist()) if column.num_chunks else []
+
+
+def _shown(table: QueryTable) -> dict[str, Any]:
+    return {
+        "name": table.name,
+        "key": [{"name": name, "type": kind} for name, kind in table.key],
+        "bucket": table.bucket,
+        "time": table.time or None,
+        "columns": [{"name": name, "type": kind} for name, kind in table.columns if name != table.bucket_column],
+        "window_ms": table.window_ms,
+        "final": table.final,
+    }
+
+
+class ModelRoute(APIRoute):
+    """A route whose function takes ``parameters`` (a model of all parameters), ``request``, ``api`` and ``access``."""
+
+    def get_route_handler(self) -> Callable[[Request], Coroutine[Any, Any, Response]]:
+        """Return the handler of requests; see FastAPI's custom routes."""
+        [parameters] = self.dependant.query_params
+        model = parameters.field_info.annotation
+        assert isinstance(model, type)
+        assert issubclass(model, BaseModel)
+        lists = {f.alias or name for name, f in model.model_fields.items() if get_origin(f.annotation) is list}
+
+        async def answer(request: Request) -> Response:
+            access = await caller(request, None)
+            values: dict[str, Any] = {}
+            for name, value in request.query_params.multi_items():
+                if name in lists:
+                    values.setdefault(name, []).append(value)
+                else:
+                    values[name] = value
+            try:
+                validated = model.model_validate(values)
+            except ValidationError as e:
+                raise RequestValidationError(
+                    [{**error, "loc": ("query", *error["loc"])} for error in e.errors()]
+                ) from None
+            response: Response = await self.endpoint(validated, request, await api_of(request), access)
+            return response
+
+        return answer
+
+
+rows_router = APIRouter(responses=PROBLEMS, route_class=ModelRoute)
+
+
+@rows_router.get("/v1/query", response_model=RowsAnswer, responses=ROWS, summary="Rows by key and time")
+async def query(
+    parameters: Annotated[RowsParameters, Query()], request: Request, api: CurrentApi, access: Caller
+) -> Response:
+    """Rows of some keys with from ≤ time < to, key by key. A view needs no range and, if it has no time, no key.
+
+    JSON responses have at most `limit` rows, and the cursor of the next response in `next`; ndjson, csv and arrow are
+    streamed and contain all rows, unless there is a limit. A response has an ETag if all of its rows are final.
+    """
+    form = negotiate(parameters.format, request.headers.get("accept"))
+    packed = accepts_gzip(request.headers.get("accept-encoding"))
+    wanted = rows_request(
+        parameters, streams=form in STREAMS, limits=api.limits, window=api.windows.get(parameters.table)
+    )
+    if form in STREAMS:
+        return await _streamed_response(api, access, wanted, form, packed)
+    async with api.entered():
+        body = await api.in_thread(_whole_body, api, access, wanted, form, packed)
+    api.counts.rows.labels(body.table).inc(body.rows)
+    headers = body.headers(shared=api.access_control.open)
+    if matches(request.headers.get("if-none-match"), body.etag):
+        headers.pop("Content-Encoding", None)
+        return Response(status_code=304, headers=headers)
+    return Response(body.content, media_type=body.media_type, headers=headers)
+
+
+def _whole_body(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> WholeBody:
+    began = time.perf_counter()
+    planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
+    body = whole_body(api.reader, planned, form, api.cursors, packed=packed)
+    api.counts.query_seconds.labels(body.table).observe(time.perf_counter() - began)
+    return body
+
+
+async def _streamed_response(api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool) -> Response:
+    """Create the first chunk before the response starts, so that errors until then are returned as problem details."""
+    api.enter()
+    try:
+        first, chunks = await api.in_thread(_first_chunk, api, access, wanted, form, packed)
+    except BaseException:
+        api.leave()
+        raise
+    headers = {"Cache-Control": "no-store", "Vary": "Accept, Accept-Encoding"}
+    if packed:
+        headers["Content-Encoding"] = "gzip"
+    return StreamedResponse(first, chunks, MEDIA_TYPES[form], headers, KeyCheck(access), api.leave)
+
+
+def _first_chunk(
+    api: Api, access: ReadAccess, wanted: RowsRequest, form: Format, packed: bool
+) -> tuple[bytes | None, ChunkReader]:
+    planned = plan_query(api.reader, wanted, api.cursors, access, api.windows)
+    chunks = ChunkReader(_encoded(api, planned, form, packed), api.pool)
+    return chunks.step(), chunks
+
+
+def _encoded(api: Api, planned: PlannedQuery, form: Format, packed: bool) -> Iterator[bytes]:
+    rows = api.counted(planned.table.name, batches(api.reader, planned))
+    chunks = encode_stream(rows, planned.schema, form)
+    return gzip_chunks(chunks) if packed else chunks
+
+
+live_router = APIRouter(responses=PROBLEMS)
+ALERTS = "alerts"
+RETRY_MS = 2_000
+
+
+@live_router.get("/v1/live", response_class=StreamingResponse, responses=LIVE, summary="Live rows")
+async def live(
+    parameters: Annotated[LiveParameters, Query()], request: Request, api: CurrentApi, access: Caller
+) -> Response:
+    """Server-sent events: `row` (one row as JSON), `ping` (with the latest watermark), `gap`, `dropped`, `revoked`.
+
+    The id of an event contains the position in each partition of the result topic. To resume there, send it as Last-Event-ID.
+    """
+    access.check_table(parameters.table)
+    if api.live is None:
+        raise ApiError("unavailable", "this API has no live rows", hint="poll /v1/query")
+    tables = api.live.tables()
+    if parameters.table not in tables:
+        readable = ", ".join(t for t in tables if access.may_read(t))
+        raise ApiError(
+            "unknown-table",
+            f"{parameters.table[:64]} has no result topic",
+            where="table",
+            hint=f"available: {readable}",
+        )
+    parts = keys(parameters.key, api.limits.keys)
+    queries.check_keys(parameters.table, tables[parameters.table], parts)
+    for key in parts:
+        access.check_series(key)
+    key_texts = [key_text(k) for k in parts]
+    if parts and any(view.name == parameters.table for view in api.declaration.views):
+        table = queries.find_table(await api.in_thread(queries.tables, api.reader), parameters.table, access)
+        key_texts = [key_text(key) for key in await api.in_thread(queries.stored_keys, table, parts)]
+    named = request.headers.get("last-event-id")
+    stack = AsyncExitStack()
+    after = parse_last_event_id(named) if named else None
+    events = await stack.enter_async_context(
+        api.live.subscribe(parameters.table, key_texts, after, prefix=access.begin)
+    )
+    return _Live(api, parameters.table, events, KeyCheck(access), stack)
+
+
+@live_router.get("/v1/pipeline", summary="State of the pipeline", response_model=dict[str, Any])
+async def pipeline(parameters: Annotated[NoParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+    """Topics with their rates, consumer groups with their lag, watermarks, the ledger, the servers."""
+    access.check_table("pipeline")
+    if api.pipeline is None:
+        raise ApiError("unavailable", "this API does not monitor the pipeline")
+    try:
+        found = await asyncio.to_thread(api.pipeline)
+    except FluvialError as e:
+        raise ApiError("unavailable", e.message[:300], hint=e.hint, retry_after_seconds=5) from e
+    return JSONResponse(jsonable(found), headers=api.revalidated)
+
+
+@live_router.get("/v1/alerts", response_model=AlertsAnswer, summary="Alerts on data")
+async def alerts(parameters: Annotated[AlertsParameters, Query()], api: CurrentApi, access: Caller) -> Response:
+    """Alerts whose window begins in a time range, newest first."""
+    within = span(parameters.from_, parameters.to)
+    named = tuple(dict.fromkeys(parameters.rule))
+    if len(named) > api.limits.keys:
+        raise ApiError("too-much", f"{len(named):,} rules in one request", where="rule", hint="send several requests")
+    # A partition contains a rule's alerts on all series, so the prefix is applied to each alert instead of the query.
+    whole = dataclasses.replace(access, grant=dataclasses.replace(access.grant, prefix=""))
+    whole.check_table(ALERTS)
+
+    def answer() -> str:
+        rows: list[tuple[datetime, str]] = []
+        for rule in named or queries.rules(api.rules):
+            what = RowsRequest(ALERTS, ((rule,),), within, (), "newest", 0, None, 1, parameters.consistency)
+            rows += _alerts(api, access, plan_query(api.reader, what, api.cursors, whole), parameters)
+        rows.sort(key=lambda row: row[0], reverse=True)
+        texts = ",".join(text for _, text in rows[: parameters.limit])
+        return f'{{"from":"{iso(within.begin)}","to":"{iso(within.end)}","alerts":[{texts}]}}'
+
+    async with api.entered():
+        text = await api.in_thread(answer)
+    return Response(text, media_type="application/json", headers=api.revalidated)
+
+
+def _alerts(
+    api: Api, access: ReadAccess, planned: PlannedQuery, wanted: AlertsParameters
+) -> list[tuple[datetime, str]]:
+    """Return the newest alerts of one rule, each with the start of its window."""
+    found: list[tuple[datetime, str]] = []
+    for page in pages(api.reader, planned.query, planned.consistency):
+        batch = page.batch.select(list(planned.columns))
+        starts = batch.column(planned.table.time).to_pylist()
+        of = zip(batch.column("pipeline").to_pylist(), batch.column("key").to_pylist(), strict=True)
+        rows = zip(starts, of, json_rows(batch).to_pylist(), strict=True)
+        found += [
+            (start, text)
+            for start, (pipeline, key), text in rows
+            if (not wanted.key or key in wanted.key) and access.may_read_alert(pipeline, key)
+        ]
+        if len(found) >= wanted.limit:
+            break
+    return found[: wanted.limit]
+
+
+def jsonable(value: Any) -> Any:
+    """Convert dataclasses and their values to types that JSON supports."""
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return {f.name: jsonable(getattr(value, f.name)) for f in dataclasses.fields(value)}
+    if isinstance(value, dict):
+        return {str(k): jsonable(v) for k, v in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [jsonable(v) for v in value]
+    if isinstance(value, datetime):
+        return iso(value)
+    if isinstance(value, float) and (value != value or value in (float("inf"), float("-inf"))):
+        return None
+    return value if value is None or isinstance(value, bool | int | float | str) else str(value)
+
+
+class _Live(StreamingResponse):
+    """A stream of events. However it ends, the client is unsubscribed."""
+
+    def __init__(
+        self, api: Api, table: str, events: AsyncIterator[LiveEvent], check: KeyCheck, stack: AsyncExitStack
+    ) -> None:
+        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+        super().__init__(_sent(api, table, events, check), media_type="text/event-stream", headers=headers)
+        self._api = api
+        self._stack = stack
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        self._api.counts.live.inc()
+        try:
+            await super().__call__(scope, receive, send)
+        finally:
+            self._api.counts.live.dec()
+            await self._stack.aclose()
+
+
+async def _sent(api: Api, table: str, events: AsyncIterator[LiveEvent], check: KeyCheck) -> AsyncIterator[str]:
+    yield f"retry: {RETRY_MS}\n\n"
+    async for event in events:
+        try:
+            check()
+        except ApiError as e:
+            yield revoked_event(str(e)).text
+            return
+        if event.kind == "row":
+            api.counts.live_rows.labels(table).inc()
+        elif event.kind == "dropped":
+            api.counts.live_dropped.inc()
+        yield event.text

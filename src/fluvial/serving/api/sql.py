@@ -1,0 +1,203 @@
+"""The route of SQL statements."""
+
+import asyncio
+import gzip
+from collections.abc import Awaitable, Iterator
+from contextlib import ExitStack
+from typing import Annotated, Any, Literal, TypeVar
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from fastapi import APIRouter, Query, Request
+from fastapi.exceptions import RequestValidationError
+from pydantic import BaseModel, Field, ValidationError
+from starlette.requests import ClientDisconnect
+from starlette.responses import Response
+
+from fluvial.serving.api import formats
+from fluvial.serving.api.access import KeyCheck
+from fluvial.serving.api.context import Api, Caller, CurrentApi
+from fluvial.serving.api.formats import MEDIA_TYPES, STREAMS, Format, dumps
+from fluvial.serving.api.openapi import PROBLEMS
+from fluvial.serving.api.parameters import ZONE, NoParameters, Parameters
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.api.queries import GZIP_LEVEL, MIN_GZIP_BYTES, ChunkReader, StreamedResponse, gzip_chunks
+from fluvial.serving.api.result_budget import PART_BYTES, SMALL_BYTES, split_result
+from fluvial.serving.sql import Options
+from fluvial.serving.sql.statements import MAX_LENGTH
+
+T = TypeVar("T")
+ColumnType = Literal["timestamp", "date", "integer", "number", "boolean", "text", "list"]
+
+MAX_BODY_BYTES = 1 << 20
+# A larger result is encoded in a thread.
+SMALL_CELLS = 10_000
+
+
+class SqlBody(Parameters):
+    """The body of /v1/sql."""
+
+    sql: str = Field(max_length=MAX_LENGTH, description="one SELECT in DuckDB's dialect", examples=["SHOW TABLES"])
+    zone: str | None = ZONE
+    limit: int | None = Field(None, ge=1, le=2**31 - 1, description="maximum number of rows")
+    max_read: int | None = Field(
+        None, ge=1, le=2**53, description="the statement may read so many rows; default: the server's setting"
+    )
+    format: Literal["json", "ndjson", "csv", "spreadsheet", "arrow"] | None = Field(
+        None, description="response format, instead of the Accept header"
+    )
+
+
+class SqlColumn(BaseModel):
+    """A column of a result. Values of other types are text."""
+
+    name: str
+    type: ColumnType
+
+
+class SqlAnswer(BaseModel):
+    """A result: each row is an array. `truncated`: it has more rows than `limit`. `zone`: that of its times."""
+
+    columns: list[SqlColumn]
+    rows: list[list[Any]]
+    truncated: bool
+    zone: str
+
+
+_BODY = {"requestBody": {"required": True, "content": {"application/json": {"schema": SqlBody.model_json_schema()}}}}
+_OTHER_FORMATS: dict[int | str, dict[str, Any]] = {
+    200: {
+        "description": "Rows",
+        "content": {
+            "application/x-ndjson": {"schema": {"type": "string"}},
+            "text/csv": {"schema": {"type": "string"}},
+            MEDIA_TYPES["arrow"]: {"schema": {"type": "string", "format": "binary"}},
+        },
+    }
+}
+
+sql_router = APIRouter(responses=PROBLEMS)
+
+
+@sql_router.post("/v1/sql", response_model=SqlAnswer, responses=_OTHER_FORMATS, summary="SQL", openapi_extra=_BODY)
+async def sql(
+    parameters: Annotated[NoParameters, Query()], request: Request, api: CurrentApi, access: Caller
+) -> Response:
+    """The result of one statement, which can only read, and only what the API key may read.
+
+    JSON responses have at most `limit` rows; ndjson, csv and arrow have all rows, unless there is a limit.
+    """
+    body = await _read_body(request)
+    form = formats.negotiate(body.format, request.headers.get("accept"))
+    limit = _limit(body, form, api)
+    if api.sql is None:
+        raise ApiError("unavailable", "this API has no SQL", hint="use /v1/query")
+    types: Literal["exact", "plain"] = "exact" if form == "arrow" else "plain"
+    options = Options(body.zone, body.max_read, '"max_read": {}', access.permissions, types, zone_option='"zone": "{}"')
+    is_packed = formats.accepts_gzip(request.headers.get("accept-encoding"))
+    headers = {"Cache-Control": "no-store", "Vary": "Accept, Accept-Encoding"}
+    check_key = KeyCheck(access)
+    with ExitStack() as until_sent:
+        api.enter()
+        until_sent.callback(api.leave)
+        reservation = until_sent.enter_context(api.sql.results.open(api.access_control.key_name(access)))
+        # One more row shows whether there are more.
+        max_rows = limit + 1 if limit and form == "json" else limit
+        rows, zone = await _while_connected(request, api.sql.run(body.sql, options, reservation, max_rows))
+        check_key()
+        api.counts.rows.labels("sql").inc(len(rows[:limit]))
+        if form == "json":
+            arguments = (rows[:limit], len(rows[:limit]) < len(rows), zone)
+            is_small = rows.num_rows * rows.num_columns <= SMALL_CELLS
+            content = _json(*arguments) if is_small else await api.in_thread(_json, *arguments)
+            if is_packed and len(content) >= MIN_GZIP_BYTES:
+                content = await api.in_thread(gzip.compress, content, GZIP_LEVEL)
+                headers["Content-Encoding"] = "gzip"
+            if len(content) <= SMALL_BYTES:
+                return Response(content, media_type=MEDIA_TYPES[form], headers=headers)
+            # Sent at once, it would wait in the buffer of the connection, where no budget counts it.
+            reservation.resize(len(content))
+            headers["Content-Length"] = str(len(content))
+            chunks = _split_bytes(content)
+        else:
+            chunks = formats.encode_stream(iter(split_result(rows)), rows.schema, form)
+            if is_packed:
+                chunks = gzip_chunks(chunks)
+                headers["Content-Encoding"] = "gzip"
+        reader = ChunkReader(chunks, api.pool)
+        return StreamedResponse(b"", reader, MEDIA_TYPES[form], headers, check_key, until_sent.pop_all().close)
+
+
+def _split_bytes(content: bytes) -> Iterator[bytes]:
+    for start in range(0, len(content), PART_BYTES):
+        yield content[start : start + PART_BYTES]
+
+
+async def _read_body(request: Request) -> SqlBody:
+    # Browsers send other types to any address without asking it first, also to an API on localhost that needs no key.
+    if request.headers.get("content-type", "").partition(";")[0].strip().lower() != "application/json":
+        raise ApiError(
+            "bad-parameter", "the body must be JSON", where="Content-Type", hint="send Content-Type: application/json"
+        )
+    content = bytearray()
+    async for chunk in request.stream():
+        content += chunk
+        if len(content) > MAX_BODY_BYTES:
+            raise ApiError("too-much", f"the body has more than {MAX_BODY_BYTES:,} bytes", hint="shorten the statement")
+    try:
+        return SqlBody.model_validate_json(content, strict=True)
+    except ValidationError as e:
+        raise RequestValidationError([{**error, "loc": ("body", *error["loc"])} for error in e.errors()]) from None
+
+
+def _limit(body: SqlBody, form: Format, api: Api) -> int | None:
+    if form in STREAMS:
+        return body.limit
+    if form != "json":
+        raise ApiError(
+            "not-acceptable", "results of SQL have no series", where="Accept", hint="accept application/json"
+        )
+    if body.limit and body.limit > api.limits.rows:
+        raise ApiError(
+            "too-much",
+            f"limit is {body.limit:,}; a response in this format has at most {api.limits.rows:,} rows",
+            where="limit",
+            hint="use ndjson, csv or arrow",
+        )
+    return body.limit or api.limits.default_rows
+
+
+async def _while_connected(request: Request, work: Awaitable[T]) -> T:
+    """Return the result of some work, or cancel it when the client disconnects."""
+    working, waiting = asyncio.ensure_future(work), asyncio.ensure_future(request.receive())
+    try:
+        await asyncio.wait((working, waiting), return_when=asyncio.FIRST_COMPLETED)
+        if not working.done():
+            raise ClientDisconnect
+        return working.result()
+    finally:
+        working.cancel()
+        waiting.cancel()
+
+
+def _json(rows: pa.Table, is_truncated: bool, zone: str) -> bytes:
+    columns = [{"name": field.name, "type": _column_type(field.type)} for field in rows.schema]
+    texts = (
+        formats.join_texts(pc.binary_join_element_wise(*map(formats.json_cells, batch.columns), ","), "],[")
+        for batch in rows.to_batches()
+        if len(batch)
+    )
+    arrays = ",".join(f"[{text}]" for text in texts)
+    return f'{{"columns":{dumps(columns)},"rows":[{arrays}],"truncated":{dumps(is_truncated)},"zone":{dumps(zone)}}}'.encode()
+
+
+def _column_type(kind: pa.DataType) -> ColumnType:
+    names: dict[ColumnType, bool] = {
+        "timestamp": pa.types.is_timestamp(kind),
+        "date": pa.types.is_date(kind),
+        "integer": pa.types.is_integer(kind),
+        "number": pa.types.is_floating(kind) or pa.types.is_decimal(kind),
+        "boolean": pa.types.is_boolean(kind),
+        "list": pa.types.is_list(kind),
+    }
+    return next((name for name, matches in names.items() if matches), "text")

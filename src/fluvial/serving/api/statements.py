@@ -1,0 +1,110 @@
+"""Runs the SQL statements of all clients of one process, a few at a time."""
+
+import asyncio
+import logging
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+
+import pyarrow as pa
+
+from fluvial.errors import FluvialError
+from fluvial.serving.api.problems import ApiError
+from fluvial.serving.api.queries import unavailable
+from fluvial.serving.api.result_budget import Reservation, ResultBudget
+from fluvial.serving.api.statement_queue import StatementQueue
+from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError
+from fluvial.serving.sql import (
+    Database,
+    ForbiddenTableError,
+    Options,
+    StatementError,
+    TooMuchToReadError,
+    UnknownTableError,
+)
+from fluvial.serving.sql.archives import NotArchivedError
+from fluvial.storage.archive.storage import ArchiveError
+
+log = logging.getLogger(__name__)
+
+
+class StatementRunner:
+    """Statements have threads of their own, so that long ones do not delay queries by key.
+
+    A result is complete before it is sent, so a slow client holds neither a thread nor a process, only a part of ``results``.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self.database = database
+        self.queue = StatementQueue(database.settings.concurrency, database.settings.wait_seconds)
+        self.results = ResultBudget(database.settings.memory_mb << 20)
+        self._threads = ThreadPoolExecutor(database.settings.concurrency, "sql")
+
+    async def run(
+        self, statement: str, options: Options, reservation: Reservation, max_rows: int | None = None
+    ) -> tuple[pa.Table, str]:
+        """Return the rows of a statement, at most ``max_rows``, and their zone. Cancelling the task stops the statement.
+
+        Raises:
+            ApiError: it is refused or fails.
+        """
+        self.check_max_read(options.max_read)
+        cancelled = threading.Event()
+        ceiling = self.database.settings.max_read_ceiling
+        options = replace(options, cancelled=cancelled, max_read_ceiling=ceiling, reserve=reservation.resize)
+        loop = asyncio.get_running_loop()
+        async with self.queue.slot(reservation.key):
+            try:
+                return await loop.run_in_executor(self._threads, self.database.collect, statement, options, max_rows)
+            except ApiError:
+                raise
+            except FluvialError as error:
+                raise _problem(error, ceiling) from error
+            finally:
+                cancelled.set()
+
+    def check_max_read(self, max_read: int | None) -> None:
+        """Check the number of rows that a client allows itself to read.
+
+        Raises:
+            ApiError: the operator allows fewer.
+        """
+        ceiling = self.database.settings.max_read_ceiling
+        if max_read and ceiling and max_read > ceiling:
+            raise ApiError(
+                "too-much",
+                f"max_read is {max_read:,}; this server allows at most {ceiling:,}",
+                where="max_read",
+                hint="lower it, or ask the operator to raise sql.max_read_ceiling",
+            )
+
+    def close(self) -> None:
+        """End all statements, and their processes."""
+        self.database.close()
+        self._threads.shutdown(cancel_futures=True)
+
+
+def _problem(error: FluvialError, max_read_ceiling: int | None) -> ApiError:
+    match error:
+        case TooMuchToReadError():
+            estimate = None if max_read_ceiling and error.sufficient > max_read_ceiling else error.sufficient
+            return ApiError("too-much", error.message, where="max_read", hint=error.hint, estimate=estimate)
+        case QueryTooLargeError():
+            kind = "too-much"
+        case UnknownTableError() | NotArchivedError():
+            kind = "unknown-table"
+        case ForbiddenTableError():
+            kind = "forbidden"
+        case StatementError():
+            kind = "bad-sql"
+        case NoAnswerError():
+            return unavailable(error, "the statement's tables")
+        case ArchiveError():
+            log.warning("api: %s", error)  # it names files of the server
+            return ApiError(
+                "unavailable", "an archive cannot be read", hint="see the log of the API", retry_after_seconds=5
+            )
+        case _:
+            return ApiError("unavailable", error.message[:300], hint=error.hint, retry_after_seconds=5)
+    position = error.position if isinstance(error, StatementError) else None
+    return ApiError(kind, error.message, where="sql", hint=error.hint, position=position)

@@ -1,0 +1,383 @@
+"""Run statements: check, plan, estimate, and then read only what the plan needs."""
+
+import difflib
+import itertools
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Self
+
+import pyarrow as pa
+
+from fluvial.diagnostics.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.plan.graph import Catalog
+from fluvial.serving.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
+from fluvial.serving.sql.errors import (
+    ForbiddenTableError,
+    LimitError,
+    StatementError,
+    TooMuchToReadError,
+    UnknownTableError,
+)
+from fluvial.serving.sql.gaps import FilledResultTable
+from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
+from fluvial.serving.sql.sources import Permissions, Scan, Source, WholeTable
+from fluvial.serving.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
+from fluvial.serving.sql.store import CassandraStore, Store
+from fluvial.serving.sql.tables import SqlTable, find_tables
+from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
+from fluvial.settings import Settings
+from fluvial.storage.cassandra import connected
+
+TABLES_SECONDS = 1.0
+# A table that is read more quickly shows no progress.
+QUIET_SECONDS = 1.0
+# The limit that a refusal suggests leaves room for new rows.
+GROWTH = 1.2
+_SQL_TYPES = {
+    "string": "VARCHAR",
+    "binary": "BLOB",
+    "bool": "BOOLEAN",
+    "int8": "TINYINT",
+    "int16": "SMALLINT",
+    "int32": "INTEGER",
+    "int64": "BIGINT",
+    "float": "FLOAT",
+    "double": "DOUBLE",
+    "date32[day]": "DATE",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """How a statement runs.
+
+    Attributes:
+        zone: the time zone of dates and times without one, of date functions, and of the result. `fluvial.serving.sql.zones`
+            has the default.
+        max_read: the greatest estimated number of rows to read; by default ``sql.max_read``.
+        max_read_option: how the caller's users set ``max_read``, for the hint of a refusal.
+        permissions: what the caller may read.
+        types: ``plain`` returns only types that CSV and JSON have.
+        tables: more tables for this statement, by name in lower case.
+        report: gets the progress of long scans.
+        cancelled: stops the statement when it is set.
+        zone_option: how the caller's users set ``zone``, for the hint of a refusal.
+        max_read_ceiling: the greatest ``max_read`` that they can set.
+        timeout_seconds: a time limit, if it is shorter than ``sql.timeout_seconds``.
+        macros: DDL of macros that the statement calls. It is not checked, so it must contain no text of a user.
+        reserve: gets the size in bytes of a growing result in `Database.collect`, and raises an error to refuse it.
+    """
+
+    zone: str | None = None
+    max_read: int | None = None
+    max_read_option: str = "max_read={}"
+    permissions: Permissions = field(default_factory=Permissions)
+    types: Types = "exact"
+    tables: Mapping[str, pa.Table] = field(default_factory=dict)
+    report: ReportProgress = no_report
+    cancelled: threading.Event | None = None
+    zone_option: str = 'zone="{}"'
+    max_read_ceiling: int | None = None
+    timeout_seconds: float = math.inf
+    macros: str = ""
+    reserve: Callable[[int], None] = lambda _: None
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    """The rows of a statement, which are computed while they are consumed. Times are in ``zone``."""
+
+    schema: pa.Schema
+    batches: Iterator[pa.RecordBatch]
+    zone: str
+
+
+class Database:
+    """Runs read-only statements in DuckDB's dialect. It is thread-safe, and its methods block.
+
+    It keeps a few child processes until it is closed. The Cassandra session remains the caller's.
+    """
+
+    def __init__(self, session: Any, settings: Settings, catalog: Catalog, *, store: Store | None = None) -> None:
+        """``store`` replaces the tables of the session."""
+        self.settings = settings.sql
+        self._store = store or CassandraStore(session, settings.cassandra.keyspace)
+        self._find_tables = partial(find_tables, self._store, settings, catalog)
+        self._tables: tuple[float, Mapping[str, SqlTable]] = (-math.inf, {})
+        self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End the child processes."""
+        self._sandboxes.close()
+
+    def warm_up(self) -> None:
+        """Start a child process, without waiting for it."""
+        with self._sandboxes.borrow():
+            pass
+
+    def schemas(self, permissions: Permissions | None = None) -> dict[str, pa.Schema]:
+        """Return the columns of the tables that a caller may read, by name."""
+        readable = self._readable(permissions or Permissions())
+        return {name: table.source().schema for name, table in readable.items() if table.is_listed()}
+
+    def query(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
+        """Return the result of a statement; see `Options` for the arguments and `stream` for the errors."""
+        return self.collect(statement, Options(zone, max_read))[0]
+
+    def collect(self, statement: str, options: Options, max_rows: int | None = None) -> tuple[pa.Table, str]:
+        """Return the rows of a statement, at most ``max_rows``, and their zone. They count against its memory limit."""
+        with self.stream(statement, options) as result:
+            # No variable has the batches, or the traceback of a refusal would keep them in memory.
+            rows = pa.Table.from_batches(list(self._within_limits(result, options, max_rows)), result.schema)
+        return rows.slice(0, max_rows), result.zone
+
+    def _within_limits(self, result: Result, options: Options, max_rows: int | None) -> Iterator[pa.RecordBatch]:
+        rows = size = 0
+        for batch in result.batches:
+            rows += batch.num_rows
+            size += batch.nbytes
+            is_last = max_rows is not None and rows >= max_rows
+            if size > self.settings.memory_mb << 20 and not is_last:
+                raise LimitError(
+                    f"the result exceeds the memory limit of {self.settings.memory_mb:,} MB after {rows:,} rows",
+                    hint="select fewer rows, raise sql.memory_mb, or write a file with `fluvial sql --output`",
+                )
+            options.reserve(size)
+            yield batch
+            if is_last:
+                return
+
+    @contextmanager
+    def stream(self, statement: str, options: Options | None = None) -> Iterator[Result]:
+        """Provide the result of a statement in batches. Leaving the block ends the statement.
+
+        Raises:
+            StatementError: it is invalid, does more than read, or names a table that the caller cannot read.
+            TooMuchToReadError: it would read more than ``max_read`` rows.
+            LimitError: it has exceeded its time or memory.
+            FluvialError: a server does not answer, or an archive is damaged.
+        """
+        options = options or Options()
+        check_text(statement)
+        deadline = Deadline(min(self.settings.timeout_seconds, options.timeout_seconds), options.cancelled)
+        with self._sandboxes.borrow() as sandbox:
+            try:
+                sources, demands, zone = self._plan(sandbox, statement, options, deadline)
+            except RecursionError:
+                raise nested_too_deeply() from None
+            max_read = options.max_read or self.settings.max_read
+            options = replace(options, max_read=min(max_read, options.max_read_ceiling or max_read))
+            reader = _Reader(sources, demands, options, deadline)
+            reader.check_estimate()
+            with closing(reader.run(sandbox, statement)) as parts:
+                first = next(parts)
+                names = _distinct_names(first.column_names)
+                renamed = (name_offset(part.rename_columns(names), zone) for part in itertools.chain([first], parts))
+                schema = name_offset(first.rename_columns(names), zone).schema
+                yield Result(schema, (batch for part in renamed for batch in part.to_batches()), zone)
+
+    def _plan(
+        self, sandbox: Sandbox, statement: str, options: Options, deadline: Deadline
+    ) -> tuple[dict[str, Source], dict[str, Demand], str]:
+        references = find_references(statement, sandbox.parse(statement, deadline))
+        sources = self._sources(statement, references, options)
+        named = references.tables | {call.name for call in references.filled}
+        tables = {name: source for name, source in sources.items() if name in named}
+        ddl = options.macros + "".join(_create_table(name, source) for name, source in sources.items())
+        if references.uses_windows:
+            from fluvial.stream_apps.views.plan.database import WINDOW_MACROS  # loads DuckDB
+
+            ddl += WINDOW_MACROS
+
+        def plan_in(zone: str) -> dict[str, Demand]:
+            macros = "" if zone == "UTC" else LOCAL_TIME_MACROS
+            return find_demands(statement, sandbox.plan(statement, duckdb_zone(zone), macros + ddl, deadline), sources)
+
+        planned_zone = options.zone or likely_zone(tables)
+        demands = plan_in(planned_zone)
+        zone = options.zone or default_zone(tables, demands, options.zone_option)
+        if zone != planned_zone:
+            sandbox.parse(statement, deadline)  # begins the statement again
+            demands = plan_in(zone)
+        return sources, demands, zone
+
+    def _sources(self, statement: str, references: References, options: Options) -> dict[str, Source]:
+        """Return the tables that exist for a statement: those that it names and that its caller may read."""
+        readable = self._readable(options.permissions)
+        sources: dict[str, Source] = {
+            name: WholeTable(rows.schema, rows.combine_chunks)
+            for name, rows in options.tables.items()
+            if name in references.tables
+        }
+        filled = {call.table.lower() for call in references.filled}
+        for name in sorted((references.tables - references.own_tables - sources.keys()) | filled):
+            if name not in readable:
+                raise self._missing(name, readable, find_position(statement, references.table_offsets.get(name)))
+        for name, table in readable.items():
+            if name in references.tables or (references.lists_tables and table.is_listed()):
+                sources.setdefault(name, table.source())
+        for call in references.filled:
+            sources[call.name] = FilledResultTable(readable[call.table.lower()].source(), call)
+        return sources
+
+    def _readable(self, permissions: Permissions) -> dict[str, SqlTable]:
+        if time.monotonic() >= self._tables[0]:
+            self._tables = time.monotonic() + TABLES_SECONDS, self._find_tables()
+        tables = sorted(self._tables[1].items())
+        return {name: table for name, table in tables if not table.permission or permissions.may_read(table.permission)}
+
+    def _missing(self, name: str, readable: Mapping[str, SqlTable], position: int | None) -> StatementError:
+        hint = f"the tables are {', '.join(readable)}"
+        if name in self._tables[1]:
+            return ForbiddenTableError(f"the API key has no read access to {name}", hint=hint, position=position)
+        if similar := difflib.get_close_matches(name, readable, n=1, cutoff=0.8):
+            hint = f"did you mean {similar[0]}? SHOW TABLES lists all"
+        return UnknownTableError(f"there is no table {name[:100]}", hint=hint, position=position)
+
+
+class _Reader:
+    """Reads the tables of one statement, within its limits."""
+
+    def __init__(
+        self, sources: Mapping[str, Source], demands: Mapping[str, Demand], options: Options, deadline: Deadline
+    ) -> None:
+        self._sources = sources
+        self._options = options
+        self._deadline = deadline
+        self._max_read = options.max_read or 0
+        self._scans: dict[str, Scan] = {
+            name: sources[name].scan(demand, options.permissions, lambda _: deadline.check())
+            for name, demand in demands.items()
+        }
+        # How much of these is read depends on their rows. A view may need all of them for its first row.
+        self._open_ended = {name for name, demand in demands.items() if demand.stops_early and not sources[name].view}
+
+    def check_estimate(self) -> None:
+        """Refuse a statement that would read too much."""
+        scans = {name: scan for name, scan in self._scans.items() if name not in self._open_ended}
+        if sum(scan.most_rows for scan in scans.values()) <= self._max_read:
+            return
+        estimates = {name: scan.estimate_rows() for name, scan in scans.items()}
+        if (total := sum(estimates.values())) > self._max_read:
+            largest = max(estimates, key=estimates.__getitem__)
+            raise self._refusal(f"would read about {_rounded(total, round):,} rows", largest, total)
+
+    def run(self, sandbox: Sandbox, statement: str) -> Any:
+        """Return a generator of the parts of the result."""
+        selects = {name: _select_rows(self._sources[name], f"{name} rows") for name in self._scans}
+        names = {f"{name} rows" if select else name: name for name, select in selects.items()}
+        views = "".join(
+            f"CREATE TEMPORARY VIEW {_quote(name)} AS {select};" for name, select in selects.items() if select
+        )
+        schemas = {
+            registered: pa.schema([*self._sources[name].schema, *self._sources[name].internal])
+            for registered, name in names.items()
+        }
+        types = self._options.types
+        return sandbox.run(statement, schemas, views, types, lambda name: self._read(names[name]), self._deadline)
+
+    def _read(self, name: str) -> Iterator[pa.RecordBatch]:
+        scan, table = self._scans[name], name.partition(" ")[0]
+        rows, done, due = 0, 0.0, time.monotonic() + QUIET_SECONDS
+        has_reported = False
+
+        def advance(share: float) -> None:
+            nonlocal done, due, has_reported
+            done += share
+            self._deadline.check()
+            if time.monotonic() >= due:
+                due, has_reported = time.monotonic() + REPORT_SECONDS, True
+                self._options.report(
+                    ProgressStep(table, f"{rows:,} rows read, per cent", min(int(100 * done), 99), 100)
+                )
+
+        for batch in scan.batches(advance):
+            if rows > self._max_read and name in self._open_ended:
+                raise self._refusal(f"has read {rows:,} rows without reaching its LIMIT", name, scan.estimate_rows())
+            rows += batch.num_rows
+            if rows > self._max_read and not scan.is_estimated and name not in self._open_ended:
+                raise self._refusal(f"has read {rows:,} rows of {table}", name, scan.estimate_rows())
+            yield batch
+        if has_reported:
+            self._options.report(ProgressStep(table, f"ready: {rows:,} rows read"))
+
+    def _refusal(self, what: str, name: str, rows: float) -> TooMuchToReadError:
+        source = self._sources[name]
+        sufficient = _rounded(GROWTH * max(rows, self._max_read), math.ceil)
+        columns = " or ".join(filter(None, (source.time, *source.key[:1])))
+        restrict = f"restrict {columns} of {name.partition(' ')[0]} in WHERE, or " if columns else ""
+        ceiling = self._options.max_read_ceiling or sufficient
+        if max(rows, self._max_read + 1) > ceiling:
+            allow = f"ask the operator to raise sql.max_read_ceiling, which is {ceiling:,}"
+        else:
+            sufficient = min(sufficient, ceiling)
+            allow = f"allow it with {self._options.max_read_option.format(sufficient)}"
+        return TooMuchToReadError(
+            f"the statement {what}; the limit is {self._max_read:,}", hint=restrict + allow, sufficient=sufficient
+        )
+
+
+@contextmanager
+def connect(settings: Settings, catalog: Catalog | None = None) -> Iterator[Database]:
+    """Connect to Cassandra for a ``with`` block. ``catalog`` defaults to the declarations that the settings name.
+
+    Raises:
+        FluvialError: Cassandra does not answer, or the declarations cannot be loaded.
+    """
+    from fluvial.stream_apps.loading import load_catalog
+
+    catalog = catalog or load_catalog(settings)
+    with connected(settings.cassandra, "read") as session, Database(session, settings, catalog) as database:
+        database.warm_up()
+        yield database
+
+
+def sql_type(kind: pa.DataType) -> str:
+    """Return DuckDB's name of the type of a table's column."""
+    if pa.types.is_list(kind):
+        return f"{sql_type(kind.value_type)}[]"
+    return "TIMESTAMPTZ" if pa.types.is_timestamp(kind) else _SQL_TYPES[str(kind)]
+
+
+def _distinct_names(names: list[str]) -> list[str]:
+    """Number repeated names of columns, of which JSON and data frames would keep only one."""
+    distinct: dict[str, None] = {}
+    for name in names:
+        numbered = (f"{name}_{number}" for number in itertools.count(1))
+        distinct[next(n for n in numbered if n not in distinct and n not in names) if name in distinct else name] = None
+    return list(distinct)
+
+
+def _create_table(name: str, source: Source) -> str:
+    columns = (f"{_quote(f.name)} {source.sql_types.get(f.name) or sql_type(f.type)}" for f in source.schema)
+    return f"CREATE TABLE {_quote(name)} ({', '.join(columns)});"
+
+
+def _select_rows(source: Source, registered: str) -> str | None:
+    """Return the query that makes a table of the rows that are read for it; None if they need none."""
+    select = source.view and source.view.format(rows=_quote(registered))
+    if not source.sql_types:
+        return select
+    casts = ", ".join(f"{_quote(name)}::{kind} AS {_quote(name)}" for name, kind in source.sql_types.items())
+    return f"FROM {f'({select})' if select else _quote(registered)} SELECT * REPLACE ({casts})"
+
+
+def _quote(name: str) -> str:
+    return '"' + name.replace('"', '""') + '"'
+
+
+def _rounded(number: float, rounding: Any) -> int:
+    """Round to two significant digits."""
+    unit = 10 ** max(len(str(int(number))) - 2, 0)
+    return int(rounding(number / unit) * unit)

@@ -1,0 +1,84 @@
+"""``fill_gaps`` in SQL: a row for every window of every series. `fluvial.serving.query.fill` defines their values."""
+
+from collections.abc import Iterator
+from dataclasses import replace
+from itertools import groupby
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.errors import FluvialError
+from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.serving.query import Query, TimeRange, key_text
+from fluvial.serving.query.fill import FillingReader, filled_table, parse_fill
+from fluvial.serving.sql.conditions import MAX_MS, MIN_MS
+from fluvial.serving.sql.demands import Demand
+from fluvial.serving.sql.errors import StatementError
+from fluvial.serving.sql.results import ResultTable, table_schema
+from fluvial.serving.sql.series import Series, catalogued_series, series_filter
+from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
+from fluvial.serving.sql.statements import FilledTable
+from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow
+
+
+class FilledResultTable(Source):
+    """A result table without gaps. It has rows for all times, so a statement must limit them."""
+
+    def __init__(self, stored: Source, call: FilledTable) -> None:
+        """Check the arguments.
+
+        Raises:
+            StatementError: the table has no regular windows, or the method or the age is invalid.
+        """
+        if not isinstance(stored, ResultTable):
+            raise StatementError(f"fill_gaps: {call.table} is not a result table", hint="name the table of a pipeline")
+        window = stored.window if isinstance(stored.window, AlignedWindow) else None
+        try:
+            self.fill = parse_fill(stored.table, window, call.method, call.max_age or None)
+        except FluvialError as error:
+            raise StatementError(f"fill_gaps: {error.message}", hint=error.hint) from None
+        self.stored = stored
+        self.table = filled_table(stored.table)
+        self.schema = table_schema(self.table)
+        self.key, self.time, self.zone = stored.key, stored.time, stored.zone
+
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+        """Find the series, including those without rows in the range."""
+        if any(alternative.begin == MIN_MS or alternative.end == MAX_MS for alternative in demand.condition):
+            raise StatementError(
+                f"fill_gaps of {self.table.name} needs the start and the end of a time range",
+                hint=f"add WHERE {self.time} >= '2026-03-01' AND {self.time} < '2026-03-02'",
+            )
+        table, prefix = self.stored.table, permissions.prefix
+        shards = []
+        for shard in self.stored.store.series(table, series_filter(table, demand.condition, prefix)):
+            advance(0)
+            shards.append(shard)
+        return _FilledScan(self, demand, catalogued_series(table, pa.concat_tables(shards), demand.condition, prefix))
+
+
+class _FilledScan(Scan):
+    def __init__(self, source: FilledResultTable, demand: Demand, series: Series) -> None:
+        self._source = source
+        self._series = series
+        self._columns = tuple(name for name in source.schema.names if name in demand.columns or name == source.time)
+        self.most_rows = float(np.ceil((series.end - series.begin) / source.fill.window.step_ms).sum())
+
+    def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        series, keys = self._series, self._series.key_tuples()
+        seen = dict(
+            zip(map(key_text, keys), zip(series.first.tolist(), series.after.tolist(), strict=True), strict=True)
+        )
+
+        def seen_range(key: str) -> tuple[int, int]:
+            advance(0)
+            return seen[key]
+
+        reader = FillingReader(self._source.fill, self._source.stored.store.pages, seen_range)
+        ranges = sorted(zip(series.begin.tolist(), series.end.tolist(), range(len(keys)), strict=True))
+        for (begin, end), members in groupby(ranges, lambda entry: entry[:2]):
+            span = TimeRange(datetime_from_ms(begin), datetime_from_ms(end))
+            query = Query(self._source.table, (), span, self._columns, "oldest")
+            for page in reader.pages(replace(query, keys=tuple(keys[i] for _, _, i in members))):
+                advance(page.batch.num_rows / self.most_rows)
+                yield page.batch

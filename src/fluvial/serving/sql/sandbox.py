@@ -1,0 +1,234 @@
+"""DuckDB in a child process, which runs one statement at a time: `fluvial.serving.sql.sandbox_process`.
+
+DuckDB's own limits do not hold for everything: one huge list exceeds its memory limit, and is not interrupted. A process can be
+limited and killed. It also has no credentials, and its crash does not end a service.
+"""
+
+import itertools
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import Any, Literal
+
+import pyarrow as pa
+import pyarrow.ipc
+
+from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
+from fluvial.serving.sql.errors import LimitError, StatementError
+
+# plain: types that CSV and JSON lack become DOUBLE or VARCHAR. Decimals stay if a double could round them.
+Types = Literal["exact", "plain"]
+ReadTable = Callable[[str], Iterator[pa.RecordBatch]]
+
+MAX_THREADS = 4
+POLL_SECONDS = 0.05
+MAX_MESSAGE_LENGTH = 1_000
+_PROGRAM = Path(__file__).with_name("sandbox_process.py")
+_INHERITED = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH", "PYTHONHOME", "PYTHONDONTWRITEBYTECODE")
+_OUT_OF_MEMORY = ("OutOfMemory", "MemoryError", "Out of Memory", "bad_alloc", "bad allocation")
+
+
+class Deadline:
+    """The time that a statement has left. Another thread can set ``cancelled``."""
+
+    def __init__(self, seconds: float, cancelled: threading.Event | None = None) -> None:
+        self._seconds = seconds
+        self._cancelled = cancelled
+        self._end = time.monotonic() + seconds
+
+    def check(self) -> None:
+        """Check that the statement may continue.
+
+        Raises:
+            LimitError: it may not.
+        """
+        if self._cancelled is not None and self._cancelled.is_set():
+            raise LimitError("the statement was cancelled")
+        if time.monotonic() > self._end:
+            raise LimitError(
+                f"the statement has exceeded its time limit of {self._seconds:g} s",
+                hint="select fewer keys or a shorter range, or raise sql.timeout_seconds",
+            )
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Do not count the time of a block."""
+        began = time.monotonic()
+        yield
+        self._end += time.monotonic() - began
+
+
+class Sandbox:
+    """One process. Its methods raise `StatementError` and `LimitError`; afterwards it can only be used if `is_idle`."""
+
+    def __init__(self, memory_mb: int) -> None:
+        """Start the process, without waiting for it."""
+        self._memory_mb = memory_mb
+        self._is_answering = False
+        ours, theirs = socket.socketpair()
+        environment = {name: os.environ[name] for name in _INHERITED if name in os.environ} | {
+            "PYTHONPATH": os.pathsep.join(filter(os.path.isabs, sys.path)),
+            # Arrow's and OpenBLAS's defaults reserve memory that would count against the limit.
+            "ARROW_DEFAULT_MEMORY_POOL": "system",
+            "OPENBLAS_NUM_THREADS": "1",
+        }
+        threads = min(os.cpu_count() or 1, MAX_THREADS)
+        arguments = (theirs.fileno(), os.getpid(), memory_mb << 20, threads)
+        with theirs:
+            self._process = subprocess.Popen(  # noqa: S603 (our own program)
+                [sys.executable, "-P", str(_PROGRAM), *map(str, arguments)],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                env=environment,
+                pass_fds=(theirs.fileno(),),
+                start_new_session=True,  # Ctrl-C is for the parent
+            )
+        self._connection = Connection(ours.detach())
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it can take another statement."""
+        return not self._is_answering and self._process.poll() is None
+
+    def parse(self, statement: str, deadline: Deadline) -> Any:
+        """Begin a statement, and return DuckDB's syntax trees or its error."""
+        return self._ask_json(deadline, "parse", statement)
+
+    def plan(self, statement: str, zone: str, tables: str, deadline: Deadline) -> Any:
+        """Return the optimized plan or DuckDB's error. ``tables`` is the DDL of all tables that the statement may use."""
+        return self._ask_json(deadline, "plan", statement, zone, tables)
+
+    def run(
+        self,
+        statement: str,
+        schemas: Mapping[str, pa.Schema],
+        views: str,
+        types: Types,
+        read: ReadTable,
+        deadline: Deadline,
+    ) -> Iterator[pa.Table]:
+        """Yield the result of the planned statement in parts, at least one. ``read`` runs in this thread, once per scan."""
+        self._send(("run", statement, {name: bytes(s.serialize()) for name, s in schemas.items()}, views, types))
+        scans: dict[int, Iterator[pa.RecordBatch]] = {}
+        # DuckDB needs about as long to prepare a statement as Cassandra for the rows of a chart, so the two overlap.
+        started = {name: _read_ahead(read(name)) for name in schemas} if len(schemas) == 1 else {}
+        while True:
+            kind, *content = self._receive(deadline)
+            if kind == "done":
+                self._is_answering = False
+                return
+            if kind == "rows":
+                with deadline.paused():
+                    yield pa.ipc.open_stream(content[0]).read_all()
+                continue
+            table, scan = content
+            if scan not in scans:
+                scans[scan] = started.pop(table) if table in started else read(table)
+            batch = next(scans[scan], None)
+            self._send(None if batch is None else (batch.num_rows, _encode(batch)))
+
+    def kill(self) -> None:
+        """End the process. Another thread may be using it."""
+        self._process.kill()
+
+    def close(self) -> None:
+        """End the process and release its resources."""
+        self._process.kill()
+        self._process.wait()
+        self._connection.close()
+
+    def _ask_json(self, deadline: Deadline, *request: str) -> Any:
+        self._send(request)
+        _, text = self._receive(deadline)
+        self._is_answering = False
+        return parse_duckdb_json(text)
+
+    def _send(self, message: Any) -> None:
+        self._is_answering = True
+        try:
+            self._connection.send(message)
+        except ConnectionError:
+            raise self._ended() from None
+
+    def _receive(self, deadline: Deadline) -> Any:
+        deadline.check()
+        try:
+            while not self._connection.poll(POLL_SECONDS):
+                deadline.check()
+            message = self._connection.recv()
+        except (EOFError, OSError):
+            raise self._ended() from None
+        if message[0] != "error":
+            return message
+        _, kind, text = message
+        if any(sign in kind or sign in text[:100] for sign in _OUT_OF_MEMORY):
+            raise self._out_of_memory("has exceeded")
+        # After these, DuckDB refuses all statements.
+        self._is_answering = kind in ("FatalException", "InternalException") or text.startswith(("FATAL", "INTERNAL"))
+        raise StatementError(text.partition("\n\nLINE ")[0][:MAX_MESSAGE_LENGTH], hint="correct the statement")
+
+    def _ended(self) -> LimitError:
+        return self._out_of_memory(f"has ended DuckDB's process (status {self._process.wait()}), probably by exceeding")
+
+    def _out_of_memory(self, what: str) -> LimitError:
+        return LimitError(
+            f"the statement {what} its memory limit of {self._memory_mb:,} MB",
+            hint="sort, join or group fewer rows, or raise sql.memory_mb",
+        )
+
+
+class SandboxPool:
+    """Starts sandboxes when they are needed, and keeps up to ``size`` idle ones. Thread-safe."""
+
+    def __init__(self, memory_mb: int, size: int) -> None:
+        self._memory_mb = memory_mb
+        self._size = size
+        self._idle: list[Sandbox] = []
+        self._busy: set[Sandbox] = set()
+        self._lock = threading.Lock()
+
+    @contextmanager
+    def borrow(self) -> Iterator[Sandbox]:
+        """Provide a sandbox for one statement."""
+        with self._lock:
+            while self._idle and not self._idle[-1].is_idle:
+                self._idle.pop().close()
+            sandbox = self._idle.pop() if self._idle else Sandbox(self._memory_mb)
+            self._busy.add(sandbox)
+        try:
+            yield sandbox
+        finally:
+            with self._lock:
+                self._busy.remove(sandbox)
+                if sandbox.is_idle and len(self._idle) < self._size:
+                    self._idle.append(sandbox)
+                else:
+                    sandbox.close()
+
+    def close(self) -> None:
+        """End all processes. Statements that are running fail."""
+        with self._lock:
+            self._size = 0
+            for sandbox in self._busy:
+                sandbox.kill()
+            while self._idle:
+                self._idle.pop().close()
+
+
+def _read_ahead(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """Read the first batch now, and return all."""
+    return itertools.chain(list(itertools.islice(batches, 1)), batches)
+
+
+def _encode(batch: pa.RecordBatch) -> bytes:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batch.schema) as stream:
+        stream.write_batch(batch)
+    return bytes(sink.getvalue())

@@ -1,0 +1,101 @@
+"""The interface of the tables that statements can read, and those that are read as a whole."""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass
+from types import MappingProxyType
+
+import pyarrow as pa
+
+from fluvial.serving.sql.demands import Demand
+
+BATCH_ROWS = 20_000
+
+# Reports that a share of a scan is done. It raises an error if the statement must stop, so it is called often.
+Advance = Callable[[float], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Permissions:
+    """What the caller of a statement may read.
+
+    Attributes:
+        may_read: whether the caller may read a table. With a prefix, only those whose key begins with an id, and alerts.
+        prefix: the beginning of the ids of all readable rows.
+        may_read_alert: whether the caller may read the alerts of a pipeline on a key, which is in its text form.
+    """
+
+    may_read: Callable[[str], bool] = lambda _: True
+    prefix: str = ""
+    may_read_alert: Callable[[str, str], bool] = lambda _pipeline, _key: True
+
+
+class Scan(ABC):
+    """The planned reading of a table.
+
+    Attributes:
+        most_rows: a number of rows that is known without reading any, and is not exceeded.
+        is_estimated: whether its size is known beforehand. Otherwise its rows count against the limit as they are read.
+    """
+
+    most_rows: float = 0
+    is_estimated = True
+
+    def estimate_rows(self) -> float:
+        """Return about how many rows are read. It may read a sample."""
+        return self.most_rows
+
+    @abstractmethod
+    def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        """Yield the rows, with at least the demanded columns. It is called again for each use of the table."""
+
+
+class Source(ABC):
+    """A table of SQL.
+
+    Attributes:
+        schema: its columns.
+        key, time: the columns on which conditions reduce what is read.
+        zone: the time zone of its windows, if they are those of a calendar.
+        view: if the rows that are read are not yet those of the table, a SELECT of these, from ``{rows}``.
+        sql_types: the types of columns that are declared in SQL. Arrow does not have all of them.
+        internal: further columns of the rows that are read, which only ``view`` sees.
+    """
+
+    schema: pa.Schema
+    key: tuple[str, ...] = ()
+    time: str | None = None
+    zone: str | None = None
+    view: str | None = None
+    sql_types: Mapping[str, str] = MappingProxyType({})
+    internal: tuple[pa.Field, ...] = ()
+
+    @abstractmethod
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+        """Plan the reading of at least the demanded rows, and of none that the caller may not read.
+
+        Raises:
+            QueryError: a server does not answer, or the demand is not possible.
+        """
+
+
+class WholeTable(Source):
+    """A small table that a function returns at once."""
+
+    def __init__(self, schema: pa.Schema, load: Callable[[], pa.Table]) -> None:
+        self.schema = schema
+        self._load = load
+
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+        """Load the table."""
+        return _LoadedScan(self._load().select(self.schema.names).cast(self.schema))
+
+
+class _LoadedScan(Scan):
+    def __init__(self, rows: pa.Table) -> None:
+        self._rows = rows
+        self.most_rows = len(rows)
+
+    def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
+        yield from self._rows.to_batches(BATCH_ROWS)
+        advance(1)

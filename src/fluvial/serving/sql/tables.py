@@ -1,0 +1,83 @@
+"""The tables of SQL: those in Cassandra, ``series``, the lookups, and the archives that the settings name."""
+
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cache, partial
+
+from fluvial.plan.graph import Catalog
+from fluvial.serving.query import QueryTable
+from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
+from fluvial.serving.sql.results import ResultTable
+from fluvial.serving.sql.series import SeriesList
+from fluvial.serving.sql.sources import Source, WholeTable
+from fluvial.serving.sql.store import Store
+from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+
+SERIES = "series"
+
+
+@dataclass(frozen=True, slots=True)
+class SqlTable:
+    """A table, and the name under which an API key must include it; None if all may read their part of it.
+
+    ``is_listed`` returns whether lists of tables include it; blocking.
+    """
+
+    source: Callable[[], Source]
+    permission: str | None
+    is_listed: Callable[[], bool] = lambda: True
+
+
+def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
+    """Return all tables by their names, which are in lower case.
+
+    Raises:
+        QueryError: the keyspace does not exist.
+    """
+    stored = store.tables()
+    pipelines = {pipeline.table.name: pipeline for pipeline in catalog.pipelines}
+    tables = {SERIES: SqlTable(partial(SeriesList, store, stored), None)}
+    for table in stored:
+        if table.layout:
+            of_view = _view_tables(store, table, settings, catalog)
+            # As with pipelines, a table hides the archive of another that has its name.
+            tables = of_view | tables | {table.name.lower(): of_view[table.name.lower()]}
+            continue
+        pipeline = pipelines.get(table.name)
+        result = cache(partial(ResultTable, store, table, pipeline.window if pipeline else None))
+        tables[table.name.lower()] = SqlTable(result, table.name)
+        if (location := settings.cassandra.results_archive) and pipeline and table.bucket is not None:
+            archived = partial(ArchivedResults, location, pipeline.result_topic, result())
+            is_listed = cache(partial(may_be_archived, location, pipeline.result_topic))
+            tables.setdefault(f"archived_{table.name.lower()}", SqlTable(archived, table.name, is_listed))
+    for name, lookup in catalog.lookups.items():
+        tables.setdefault(name.lower(), SqlTable(partial(_lookup_table, settings, catalog, lookup), name))
+    if location := settings.sql.events_archive:
+        for full_name, topic in catalog.event_topics.items():
+            name = "events_" + re.sub(r"\W", "_", full_name.removeprefix(settings.kafka.topic_prefix)).lower()
+            events = partial(ArchivedEvents, location, full_name, topic, catalog.schema_of(full_name))
+            tables.setdefault(name, SqlTable(events, name, cache(partial(may_be_archived, location, full_name))))
+    return tables
+
+
+def _view_tables(store: Store, table: QueryTable, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
+    from fluvial.stream_apps.views.read.sql import ArchivedView, ViewTable  # loads DuckDB
+
+    tables = {table.name.lower(): SqlTable(partial(ViewTable, store, table), table.name)}
+    topic = next((view.result_topic for view in catalog.views if view.name == table.name), None)
+    if (location := settings.cassandra.results_archive) and topic:
+        archived = partial(ArchivedView, location, topic, store, table)
+        is_listed = cache(partial(may_be_archived, location, topic))
+        tables[f"archived_{table.name.lower()}"] = SqlTable(archived, table.name, is_listed)
+    return tables
+
+
+def _lookup_table(settings: Settings, catalog: Catalog, lookup: Lookup) -> Source:
+    from fluvial.stream_apps.pipelines.lookups.versions import (  # loads the clients of Kafka and the registry
+        read_versions,
+        versions_schema,
+    )
+
+    return WholeTable(versions_schema(lookup), partial(read_versions, settings, catalog, lookup.name))

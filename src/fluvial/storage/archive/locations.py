@@ -1,0 +1,28 @@
+"""Chooses the storage for the path or URL of an archive."""
+
+from pathlib import Path
+
+from fluvial.paths import local_path, object_url
+from fluvial.storage.archive.local import LocalStorage
+from fluvial.storage.archive.objects import ObjectStorage
+from fluvial.storage.archive.storage import ArchiveStorage
+
+
+def storage_at(location: str | Path | ArchiveStorage) -> ArchiveStorage:
+    """Return the storage at a path or URL, without connecting.
+
+    Raises:
+        NotLocalError: the URL is of another kind.
+        ArchiveError: the URL is invalid, or the package for it is not installed.
+    """
+    url = object_url(location)
+    if not url:
+        return LocalStorage(local_path(location)) if isinstance(location, str | Path) else location
+    # The clients are imported on demand: httpx is slow to import, and obstore is optional.
+    if url.startswith("hdfs:"):
+        from fluvial.storage.archive.webhdfs import HdfsClient
+
+        return ObjectStorage(url, HdfsClient(url))
+    from fluvial.storage.archive.cloud import CloudClient
+
+    return ObjectStorage(url, CloudClient(url))

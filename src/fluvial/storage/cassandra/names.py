@@ -1,0 +1,14 @@
+"""Names in CQL statements. The columns of a view can have any name."""
+
+from cassandra import metadata
+
+# What the rows were computed from: see `fluvial.operations.stores`.
+MARKS_TABLE = "store_marks"
+
+
+def protect_name(name: str) -> str:
+    """Return a name as an identifier, in quotes if it needs them."""
+    # The driver leaves these bare. A PIVOT on a boolean makes the first two.
+    if name in ("true", "false") or name.endswith("\n"):
+        return '"' + name.replace('"', '""') + '"'
+    return str(metadata.protect_name(name))

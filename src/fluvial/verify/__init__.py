@@ -1,1 +1,0 @@
-"""Checks of stored results against the log. They change no result."""

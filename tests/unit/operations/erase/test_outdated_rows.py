@@ -1,0 +1,103 @@
+"""Which records of a view an erasure outdates, and which computed values count as an id."""
+
+from dataclasses import replace
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from fluvial import Declaration
+from fluvial.operations.erase.topics import Subject
+from fluvial.plan.graph import Catalog
+from fluvial.serving.api.live import LiveBatch, LiveRow
+from fluvial.storage.archive.erased_values import redact_values
+from fluvial.stream_apps.views.erase.columns import list_computed_keys
+from fluvial.stream_apps.views.erase.history import _COLUMNS, _KAFKA, open_history
+from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.transport.erased import ErasedWindows
+from fluvial.transport.offset_bitmaps import BLOCK_OFFSETS, OffsetBitmaps
+
+OFFSETS = [0, 1, 7, 8, BLOCK_OFFSETS - 1, BLOCK_OFFSETS, 3 * BLOCK_OFFSETS + 9]
+
+
+@settings(max_examples=20, deadline=None)
+@given(st.sets(st.sampled_from(OFFSETS)), st.sets(st.sampled_from(OFFSETS)))
+def test_bitmaps_are_united_exactly(first, second):
+    united, other = OffsetBitmaps(), OffsetBitmaps()
+    united.add("t", 0, np.array(sorted(first), np.int64))
+    other.add("t", 0, np.array(sorted(second), np.int64))
+    for block, bitmap in other.blocks.items():
+        united.add_block(block, bitmap)
+    assert united.contains_offsets("t", 0, np.array(OFFSETS)).tolist() == [at in first | second for at in OFFSETS]
+    assert not united.contains_offsets("t", 1, np.array(OFFSETS)).any()
+
+
+def test_only_current_rows_and_the_deletions_under_their_keys_stay():
+    # record key, id, generation, source offset, is a deletion, stays
+    records = [
+        (b"former generation", 1, 0, 99, False, False),
+        (b"updated", 1, 1, 1, False, False),
+        (b"updated", 1, 1, 2, False, True),
+        (b"updated", 1, 1, 1, False, False),  # a restarted worker repeats it
+        (b"updated", 2, 1, 1, False, False),
+        (b"updated", 2, 1, 3, True, True),
+        (b"gone", 3, 1, 1, False, False),
+        (b"gone", 3, 1, 2, True, False),
+        (b"new time", 4, 1, 1, False, False),
+        (b"new time", 4, 1, 2, True, True),
+        (b"new time", 4, 1, 2, False, True),
+    ]
+    keys, *fields, stays = map(list, zip(*records, strict=True))
+    offsets = np.arange(len(records))
+    with open_history("t", ViewLayout("v", (), (), None, None, 1), None) as history:
+        history._insert(_KAFKA, 0, pa.table([offsets, keys, 0 * offsets, *fields], names=_COLUMNS))
+        assert (~history.find_outdated().contains_offsets("t", 0, offsets)).tolist() == stays
+
+
+def test_every_subscriber_learns_of_an_erased_deletion_in_order():
+    batch = LiveBatch(0, (LiveRow("a", 5, "{}"), LiveRow("a", 7, "{}")), 7, gap_offset=5)
+    assert [(row.kind, row.next_offset) for row in batch.select(frozenset(), "")] == [
+        ("row", 5),
+        ("gap", 6),
+        ("row", 7),
+    ]
+    assert [row.kind for row in batch.select(frozenset("b"), "")] == ["gap"]
+
+
+@pytest.mark.parametrize(
+    ("select", "expected"),
+    [
+        ("SELECT upper(who) AS a, upper(item) AS b, count(*) AS n FROM sales GROUP BY ALL", ["a"]),
+        ("SELECT who AS a, hour(t) AS b, count(*) AS n FROM sales GROUP BY ALL", []),
+        ("SELECT a, count(*) AS n FROM (SELECT arg_max(who, t) AS a FROM sales GROUP BY item) GROUP BY ALL", ["a"]),
+        ("SELECT a, count(*) AS n FROM (SELECT unnest([who, item]) AS a FROM sales) GROUP BY ALL", ["a"]),
+    ],
+)
+def test_keys_that_are_computed_from_the_id_are_known(select, expected):
+    table = (
+        "CREATE TABLE sales (who VARCHAR NOT NULL, item VARCHAR, t TIMESTAMPTZ NOT NULL) WITH (key = 'who', time = 't')"
+    )
+    [view] = Catalog([Declaration.from_sql(f"{table}; CREATE MATERIALIZED VIEW v AS {select}")]).views
+    assert list_computed_keys(view, "who") == expected
+
+
+def test_computed_texts_name_an_id_only_as_a_word():
+    subject = Subject("who", frozenset({"a.da"}))
+    assert list(filter(subject.is_named_in, ["A.DA", "user_a.da", "a.dam", "aida"])) == ["A.DA", "user_a.da"]
+    number = Subject("who", frozenset({"17"}))
+    assert number.owns_report(b'{"who": "17"}')
+    assert not number.owns_report(b'{"who": "170", "cents": "17"}')
+
+
+def test_values_are_redacted_in_lists_and_numbers_of_earlier_windows():
+    columns = {
+        "window_start": pa.array([0, 1_000, 2_000], pa.timestamp("us", "UTC")),
+        "top": pa.array([None, ["1", "17"], ["17"]]),
+        "last": pa.array([17, 1, 17]),
+    }
+    erased = [replace(ErasedWindows.of(name, [b"17"], 1, 0), part="values") for name in ("top", "last", "dropped")]
+    redacted = redact_values(columns, erased)
+    assert redacted["top"].to_pylist() == [None, ["1", "(erased)"], ["17"]]
+    assert redacted["last"].to_pylist() == [None, 1, 17]

@@ -1,0 +1,34 @@
+"""A rebuild has caught up when the workers have read its records and published all of their rows."""
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+from fluvial.operations.rebuild import progress
+from fluvial.operations.rebuild.progress import RebuildProgress
+from fluvial.settings import Settings
+from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.transport.deployment import Rebuild
+
+
+def test_rebuild_waits_until_each_partition_has_published_its_dirty_rows_once(monkeypatch):
+    log, deployed = SimpleNamespace(first_offsets=(0, 0), end_offsets=(10, 10)), Mock()
+    deployed.current.return_value = [
+        SimpleNamespace(topic="iot.readings", partition=p, is_left_out=False, next_offset=12) for p in (0, 1)
+    ]
+    monkeypatch.setattr(progress, "partition_counts", lambda kafka, topics: dict.fromkeys(topics, 2))
+    monkeypatch.setattr(progress, "read_logs", lambda settings, topics: dict.fromkeys(topics, log))
+    monkeypatch.setattr(progress, "CheckpointFollower", Mock())
+    monkeypatch.setattr(progress, "Deployed", lambda *_: deployed)
+    pipeline = Mock(PlannedPipeline, copy_topics=(), stream_join=None, source="iot.readings")
+    step = SimpleNamespace(name="sensor_latest", declared=pipeline, input_topic="iot.readings")
+    rebuild = RebuildProgress(Settings(), Mock(rebuilds={step.name: Rebuild("", 1)}), [step])
+
+    def poll(*holds_rows):
+        deployed.checkpoints_of.return_value = {
+            partition: SimpleNamespace(values={}, ledger={step.name: {"holds_rows": holds}})
+            for partition, holds in enumerate(holds_rows)
+        }
+        return rebuild.poll()
+
+    assert [poll(1, 1).done, poll(0, 1).done] == [18, 19]
+    assert poll(1, 0) is None
