@@ -11,8 +11,8 @@ from fluvial.formats.avro.schema import SCHEMA_DIR, has_schema, load_schema
 from fluvial.formats.avro.sql_types import MICROS, RECORD_TIME, SQL_TABLE, SQL_TYPE, TIMESTAMPS, SqlType, parse_sql_type
 from fluvial.formats.avro.tables import TableRules
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import event_topics_of
 from fluvial.producers.files.source_files import ImportFileError
+from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 # "typed" are the SQL types that none of the others has: decimals, dates, times of day, UUID, BLOB, JSON and nested ones.

@@ -36,8 +36,8 @@ from fluvial.errors import PublishError, TransportError
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow, spans_to_arrow
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import EARLIEST_MS, I64, Spans
-from fluvial.plan.plans import event_topics_of, lineage
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of, lineage
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.partitioner import partition_for

@@ -421,18 +421,18 @@ class Sink:
         nulls = int((~events.ok).sum()) - len(events.errors)
         self._warn_expired(topic.name, topic, rows.expired)
         new_series = self._find_new_series(topic, columns, chosen)
-        if topic.target.layout is not None:  # no row of a view is final, whatever its columns are called
+        if not topic.target.has_final_rows:  # whatever its columns are called
             ages = RowAges(rows.source, np.full(rows.rows, NO_TIME), records.timestamp[rows.source])
             return _PreparedSlice(records, rows, deletions, errors, ages, new_series, Urgency.EARLY, nulls)
         ages = row_ages(records, events, rows.source)
         return _PreparedSlice(records, rows, deletions, errors, ages, new_series, _urgency(plan, ages), nulls)
 
     def _find_new_series(self, topic: SinkTopic, columns: Columns, rows: I64) -> NewSeries | None:
-        if self._catalogue is None:
+        target = topic.target
+        if self._catalogue is None or not target.time:
             return None
-        if topic.target.layout is not None:
-            return self._catalogue.find_new_of_view(self._plans[topic.name], topic.target.layout, columns, rows)
-        return self._catalogue.find_new(self._plans[topic.name], topic.target.time, columns, rows)
+        plan = self._plans[topic.name]
+        return self._catalogue.find_new(plan, target.time, columns, rows, target.series_key, target.catalogued_ms)
 
     def _warn_expired(self, name: str, topic: SinkTopic, expired: int) -> None:
         """Warn once per topic about rows that are too old for their table; `CassandraWriter.counts` has their number."""

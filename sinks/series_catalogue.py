@@ -19,14 +19,15 @@ from zlib import crc32
 
 import numpy as np
 
-from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings, values_of
+from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, Longs, Mask, Spans
 from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.serving.query import QueryError, QueryTable, describe_table, describe_tables
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.plan import key_text
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
-from fluvial.serving.query.tables import CATALOGUE, CATALOGUED_MS, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
+from fluvial.serving.query.tables import CATALOGUE, FORMER_CATALOGUE, SHARDS, catalogues_of, no_answer
+from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.settings import CassandraSettings
 from fluvial.sinks.rows import (
     MAX_TIME_MS,
@@ -43,7 +44,7 @@ from fluvial.sinks.scans import Lifetime, TimeSlice, expired_range, lifetime_of,
 from fluvial.sinks.tables import replica_owner
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import DRIVER_ERRORS, connected, prepare_cached
-from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.stream_apps.views.results.layout import CATALOGUED_MS
 
 log = logging.getLogger(__name__)
 
@@ -145,33 +146,28 @@ class SeriesCatalogue:
         """Whether Cassandra is unavailable."""
         return self.writer.paused
 
-    def find_new(self, plan: InsertPlan, time: str, columns: Mapping[str, Column], rows: I64) -> NewSeries | None:
-        """Return the series and hours in the given rows that are not in the cache; None if there are none."""
-        names = [name for name in plan.partition_key if name != plan.bucket]
-        return self._find_new(plan, names, columns[time], columns, rows)
-
-    def find_new_of_view(
-        self, plan: InsertPlan, layout: ViewLayout, columns: Mapping[str, Column], rows: I64
-    ) -> NewSeries | None:
-        """Like `find_new`. See `CATALOGUED_MS`: what stands for null would make readers ask for 2,000 years."""
-        if layout.time is None:
-            return None
-        unit_ms = 24 * HOUR_MS if layout.cql_types[layout.time] == "date" else 1
-        times = values_of(columns, layout.time) * unit_ms
-        return self._find_new(plan, layout.key, longs(times), columns, rows, CATALOGUED_MS)
-
-    def _find_new(
+    def find_new(
         self,
         plan: InsertPlan,
-        names: Sequence[str],
-        times: Column,
+        time: str,
         columns: Mapping[str, Column],
         rows: I64,
-        catalogued: range = range(-MAX_TIME_MS, MAX_TIME_MS),
+        names: Sequence[str] | None = None,
+        catalogued: range | None = None,
     ) -> NewSeries | None:
+        """Return the series and hours in the given rows that are not in the cache; None if there are none.
+
+        ``names`` are the columns of a series. A time outside of ``catalogued`` would make readers ask for 2,000 years.
+        """
+        times = columns[time]
         if not len(rows) or not isinstance(times, Longs):
             return None
+        if names is None:
+            names = [name for name in plan.partition_key if name != plan.bucket]
+        catalogued = catalogued or range(-MAX_TIME_MS, MAX_TIME_MS)
         types = dict(plan.columns)
+        if types.get(time) == "date":
+            times = longs(times.values * 24 * HOUR_MS)
         keys = [(columns[name], types[name]) for name in names]
         cells = [cql_cells(column, cql_type) for column, cql_type in keys]
         packed = composite_keys(cells or [repeat_text("", len(times))], rows)
@@ -363,7 +359,7 @@ def rebuild_series(
 
 def _read_series(session: Any, table: QueryTable, times: TimeSlice) -> tuple[list[_Series], int]:
     """Return the series of a time slice, and the number of its partitions."""
-    if table.layout:
+    if isinstance(table, ViewQueryTable):
         return _read_view_series(session, table) if table.time else ([], 0)
     if table.bucket is None:
         series = _latest_times(session, table)

@@ -16,11 +16,11 @@ from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, Doubles, Longs, Spans
+from fluvial.plan.results import ResultTable
 from fluvial.sinks.deletions import prepare_delete
 from fluvial.sinks.flow_control import EXPIRY_HINT
 from fluvial.sinks.rows import InsertPlan, ReplicaOwner, RowTimestamps, result_timestamps, time_buckets
 from fluvial.storage.cassandra.names import protect_name
-from fluvial.stream_apps.views.results.layout import ViewLayout
 
 _HINT = "`fluvial init` creates missing tables and lists differences"
 
@@ -148,15 +148,17 @@ def _key(partition_key: Sequence[str], clustering: Sequence[str]) -> str:
 class TableTarget:
     """A table, its column with the row's time (the first clustering column), and the functions that complete its rows.
 
-    ``complete`` adds the columns of the table that are not in the decoded ones, except for the bucket. A view has a
-    ``layout``; its records have their bucket, so that is an ordinary part of the partition key here.
+    ``complete`` adds the columns of the table that are not in the decoded ones, except for the bucket.
+    For the other attributes, see `ResultTable`. By default, the partition key without the bucket names a series.
     """
 
     table: Table
     time: str
     complete: Callable[[Columns], Columns]
     stamps: Callable[[Columns], RowTimestamps]
-    layout: ViewLayout | None = None
+    has_final_rows: bool = True
+    series_key: tuple[str, ...] | None = None
+    catalogued_ms: range | None = None
 
     def rows(self, columns: Columns) -> tuple[Columns, RowTimestamps]:
         """Return all columns of the table and the stamps of the rows."""
@@ -178,14 +180,16 @@ def result_target(table: Table) -> TableTarget:
     return TableTarget(table, "window_start", lambda columns: columns, stamps)
 
 
-def view_target(layout: ViewLayout) -> TableTarget:
-    """Return the target of a view's rows. They have versions like those of a pipeline, and never expire."""
-
-    def complete(fields: Columns) -> Columns:
-        return {name: fields[field] for name, field in layout.fields.items()}
-
-    table = Table(layout.name, layout.partition_key, None, layout.clustering)
-    return TableTarget(table, layout.time or "", complete, lambda fields: result_timestamps(fields, 0), layout)
+def declared_target(result: ResultTable) -> TableTarget:
+    """Return the target of the rows of a view or pipeline."""
+    return replace(
+        result_target(result.table),
+        time=result.time,
+        complete=result.name_columns,
+        has_final_rows=result.has_final_rows,
+        series_key=result.series_key,
+        catalogued_ms=result.catalogued_ms,
+    )
 
 
 def readings_target(retention_days: int) -> TableTarget:

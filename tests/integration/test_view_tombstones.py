@@ -8,9 +8,10 @@ import numpy as np
 import pytest
 from cassandra import ReadFailure, WriteTimeout
 
+from fluvial.declare.tables import Table
 from fluvial.serving.api.reader import SelectSession
 from fluvial.serving.query import describe_table, known_keys, plan, read, read_latest, read_pages, series
-from fluvial.sinks.tables import prepare_insert, view_target
+from fluvial.sinks.tables import prepare_insert
 from support.bulk_loads import stream_row_deletions
 from support.view_deployments import deployed_views
 
@@ -83,8 +84,10 @@ def test_nulls_leave_no_tombstones_and_those_of_earlier_releases_are_read(cluste
 
 def write_departures(session, count):
     """Write the tombstones that the sink writes for rows that leave, without the time for their events."""
-    target = view_target(describe_table(session, session.keyspace, "by_id").layout)
-    insert = prepare_insert(session, session.keyspace, target.table, target.time)
+    layout = describe_table(session, session.keyspace, "by_id").layout
+    insert = prepare_insert(
+        session, session.keyspace, Table(layout.name, layout.partition_key, None, layout.clustering)
+    )
     asyncio.run(stream_row_deletions(session, insert, [number.to_bytes(8) for number in range(count)], bytes(12)))
     hashes = np.random.default_rng(0).integers(-(2**63), 2**63, count)
     offsets = np.arange(count) << 16

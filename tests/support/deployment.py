@@ -19,7 +19,7 @@ from fluvial.formats.columnar.records import RowError
 from fluvial.operations.audit.ledger import LedgerLine, read_ledger
 from fluvial.operations.dead_letters.inspection import records_of
 from fluvial.operations.dead_letters.letters import RecordId, StoredDeadLetter
-from fluvial.operations.provision.tables import ensure_keyspace, ensure_table, migrations_in, statements, table_spec
+from fluvial.operations.provision.tables import ensure_keyspace, ensure_table, migrations_in, statements
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, ensure_topics, topic_specs
 from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.run.lifecycle import run_apps
@@ -29,6 +29,7 @@ from fluvial.settings import KafkaSettings, Settings
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Session
+from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
 from fluvial.stream_apps.pipelines.replay.run import ReplayRun
 from fluvial.stream_apps.shipped import SENSOR_MINUTE

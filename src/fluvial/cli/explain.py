@@ -107,7 +107,7 @@ def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
 
 
 def _describe_pipeline(catalog: "Catalog", pipeline: "PlannedPipeline") -> dict[str, Any]:
-    from fluvial.operations.provision.tables import table_spec
+    from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 
     rekey = pipeline.rekey
     selection = rekey.selection if rekey and rekey.selection else pipeline

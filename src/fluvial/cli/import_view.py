@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Any
 
 from fluvial.formats.avro.sql_arrow import sql_array
 from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, Longs, Spans, StringLists
-from fluvial.plan.plans import event_topics_of
 from fluvial.producers.convert.times import format_time
 from fluvial.producers.event_topics import EventField, event_fields
 from fluvial.producers.files.events import EventRows
 from fluvial.producers.files.importing import Series
 from fluvial.serving.output.text_tables import aligned_lines
+from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
 
 if TYPE_CHECKING:
     from fluvial.plan.graph import Catalog

@@ -281,7 +281,7 @@ def plan_request(session: "Any", keyspace: str, request: QueryRequest, now: "dat
     base, colon, resolution = request.table.partition(":")
     is_auto = request.resolution or (colon and resolution == "auto")
     shape = None if is_auto else describe_table(session, keyspace, request.table)
-    if shape is not None and (shape.bucket is None or shape.layout):
+    if shape is not None and not shape.needs_range:
         since = shape.localize(since, zone)
         until = shape.localize(until, zone)
         span = TimeRange(since if request.start else ALL_TIME.begin, until if request.end else ALL_TIME.end)

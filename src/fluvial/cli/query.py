@@ -199,6 +199,7 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
 
     from fluvial.serving.output.tabular import atomic_file, in_zone, readable_columns, write
     from fluvial.serving.query.reader import schema_of
+    from fluvial.serving.query.view_table import ViewQueryTable
     from fluvial.storage.cassandra import connected
 
     windows = declared_windows(settings, request)
@@ -217,12 +218,14 @@ def _answer(settings: "Settings", request: QueryRequest, fmt: Format, plot: bool
         data = read_all(session, found, request.latest) if request.latest else pa.Table.from_batches(batches, schema)
         if len(data) == 0:
             report_no_rows(session, found, request.latest)
-    if found.table.layout and settings.worker.declarations and fmt == "table" and not plot and len(data) > 1:
-        from fluvial.cli.view_order import sort_as_declared
+    shown = data
+    if fmt == "table" and isinstance(found.table, ViewQueryTable):
+        if settings.worker.declarations and not plot and len(data) > 1:
+            from fluvial.cli.view_order import sort_as_declared
 
-        data = sort_as_declared(data, found.table.layout, settings)
-    constant = [name for name, _ in found.table.key] if len(found.keys) == 1 else []
-    shown = readable_columns(data, constant) if fmt == "table" and not (request.columns or found.table.layout) else data
+            shown = sort_as_declared(data, found.table.layout, settings)
+    elif fmt == "table" and not request.columns:
+        shown = readable_columns(data, [name for name, _ in found.table.key] if len(found.keys) == 1 else [])
     shown = in_zone(shown, shown_zone)
     if output is not None:
         with atomic_file(output) as file:
@@ -358,7 +361,9 @@ def _draw_image(data: "pa.Table", query: "Query", columns: "Sequence[str]", outp
 
 def _default_columns(table: "QueryTable") -> list[str]:
     """Return the columns of a view, of which the first number is drawn. Those of pipelines have known names."""
-    return [name for name, _ in table.columns if name != table.time] if table.layout else []
+    from fluvial.serving.query.view_table import ViewQueryTable
+
+    return [name for name, _ in table.columns if name != table.time] if isinstance(table, ViewQueryTable) else []
 
 
 def _with_band(request: QueryRequest) -> QueryRequest:
@@ -373,15 +378,17 @@ def _series(data: "pa.Table", query: "Query") -> "list[tuple[str, pa.Table]]":
     Raises:
         PlotError: there are too many series.
     """
+    from fluvial.serving.query.view_table import ViewQueryTable
+
     t = query.table
-    if t.layout:
+    if has_text_keys := isinstance(t, ViewQueryTable):
         data = _as_plotted(data, t)
     # Series with the same key, such as a site's sensors, are distinguished by the other clustering columns.
     others = [c for c in t.then if t.window_ms is not None and c in data.column_names]
     found = []
     for key in query.keys:
         named = {
-            name: str(value) if t.layout else value
+            name: str(value) if has_text_keys else value
             for (name, _), value in zip(t.key, key, strict=True)
             if name in data.column_names
         }
@@ -403,8 +410,7 @@ def _as_plotted(rows: "pa.Table", table: "QueryTable") -> "pa.Table":
 
     from fluvial.serving.output.plotting import PlotError
     from fluvial.serving.output.tabular import is_number
-    from fluvial.serving.query.tables import CATALOGUED_MS
-    from fluvial.stream_apps.views.results.layout import NULL_KEY
+    from fluvial.stream_apps.views.results.layout import CATALOGUED_MS, NULL_KEY
 
     if not table.time:
         raise PlotError(f"{table.name} has no time column", hint=f"fluvial query {table.name}")

@@ -116,3 +116,7 @@ def derive_table(name: str, key: tuple[str, ...], window: Window) -> Table:
         )
     is_monthly = 31 * windows_per_day <= ROWS_PER_MONTH and "month" not in key
     return DerivedTable(name, key, "month" if is_monthly else "day")
+
+
+# In the comment of a table: columns such as p95 and max do not describe the same values, so R45 does not apply.
+OWN_NAMES = "Quantiles are not limited by other columns."

@@ -12,14 +12,18 @@ from fluvial.errors import SchemaError
 from fluvial.formats.avro.schema import load_schema
 from fluvial.plan.drafts import GraphDraft
 from fluvial.plan.planner import GRAPH_PASSES
-from fluvial.plan.plans import TopicPlan, plan_topics, select_pipelines
+from fluvial.plan.plans import TopicPlan, plan_topics
+from fluvial.plan.results import ResultTable
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.plan.lineage import select_pipelines
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.record_keys import IsDeployed
+from fluvial.stream_apps.pipelines.plan.result_table import PipelineResult
 from fluvial.stream_apps.pipelines.plan.row_schemas import version_schema
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.result_table import ViewResult
 
 Role = Literal["events", "rekeyed", "results", "alerts", "late", "dead-letter", "lookup"]
 LATE_EVENT = "fluvial.LateEvent"
@@ -99,9 +103,16 @@ class Catalog:
         requested = {name.strip() for name in names.split(",")} - {""}
         return tuple(view for view in self.views if view.name in requested or not requested)
 
-    def select_results(self, names: str = "") -> tuple[PlannedPipeline | PlannedView, ...]:
+    def select_results(self, names: str = "") -> tuple[ResultTable, ...]:
         """Return all that has a table and a result topic: the pipelines of `select`, and then the views."""
-        return (*self.select(names), *self.select_views(names))
+        selected = [one.name for one in self.select(names)] + [view.name for view in self.select_views(names)]
+        return tuple(self.results[name] for name in selected)
+
+    @cached_property
+    def results(self) -> Mapping[str, ResultTable]:
+        """The tables of all pipelines and views, by name."""
+        tables = [PipelineResult(one, self._schemas[one.result_topic], self.pipelines) for one in self.pipelines]
+        return {table.name: table for table in (*tables, *map(ViewResult, self.views))}
 
     @cached_property
     def alert_sources(self) -> Mapping[str, str]:

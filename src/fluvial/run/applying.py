@@ -15,7 +15,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import alter_table, replace_schema
 from fluvial.operations.provision.deployment import provision
-from fluvial.operations.provision.tables import DDL_SECONDS, table_spec
+from fluvial.operations.provision.tables import DDL_SECONDS
 from fluvial.operations.provision.topics import delete_topics, ensure_topics, topic_specs
 from fluvial.operations.rebuild import ChangeError
 from fluvial.operations.rebuild.changes import ChangePlan
@@ -210,7 +210,7 @@ class Application:
         self._provision([result.name for result in results])  # first, because CQL files may alter the tables
         with cassandra_errors(), connected(s.cassandra, "write", keyspace=s.cassandra.keyspace) as session:
             for result in results:
-                spec = table_spec(result, catalog.schema_of(result.result_topic))
+                spec = catalog.results[result.name].spec
                 alter_table(session, s.cassandra.keyspace, spec, self._deployment.generation(result.name))
             for table in self._plan.dropped_tables:
                 session.execute(f"DROP TABLE IF EXISTS {protect_name(table)}", timeout=DDL_SECONDS)

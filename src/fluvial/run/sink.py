@@ -25,9 +25,8 @@ from fluvial.plan.graph import DEAD_LETTER, Catalog
 from fluvial.run.lifecycle import run_apps, service_metrics
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink, SinkTopic
-from fluvial.sinks.tables import READINGS_TOPIC, readings_target, result_target, view_target
+from fluvial.sinks.tables import READINGS_TOPIC, declared_target, readings_target, result_target
 from fluvial.storage.cassandra import DRIVER_ERRORS, CassandraError, close, connect
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.app import BatchApp
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
@@ -152,7 +151,7 @@ def build_sink(
     topics = [
         SinkTopic(
             p.result_topic,
-            view_target(p.layout) if isinstance(p, PlannedView) else result_target(p.table),
+            declared_target(p),
             Decoder(catalog.schema_of(p.result_topic), registry),
             skipping_former_rows(
                 write_dead_letters, catalog.schema_of(p.result_topic), deployment.generation(p.name), registry

@@ -20,7 +20,7 @@ from uuid import UUID
 from cassandra import ConsistencyLevel, OperationTimedOut, Unavailable, WriteTimeout, WriteType
 from cassandra.policies import HostDistance
 
-from fluvial.operations.provision.tables import TableSpec
+from fluvial.plan.results import TableSpec
 from fluvial.serving.query.plan import NoAnswerError
 from fluvial.testing.loop import NO_PROCESS, Process, VirtualLoop
 

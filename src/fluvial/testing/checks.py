@@ -19,13 +19,14 @@ from fluvial.declare.durations import DAY_MS
 from fluvial.errors import PipelineError
 from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import lineage, plan_topics
+from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
 from fluvial.stream_apps.pipelines.oracle.comparison import WRITETIME, as_table, bits, identity
 from fluvial.stream_apps.pipelines.oracle.from_kafka import decode, parse
 from fluvial.stream_apps.pipelines.oracle.oracle import Oracle, OracleResult, Record, Row, run
 from fluvial.stream_apps.pipelines.oracle.previews import with_previews
+from fluvial.stream_apps.pipelines.plan.lineage import lineage
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.pipelines.plan.previews import previews_in
 from fluvial.testing.cassandra import RowCells, python_value

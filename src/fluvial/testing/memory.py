@@ -21,7 +21,6 @@ from fluvial.formats.avro.sql_types import SQL_TABLE
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
 from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
-from fluvial.operations.provision.tables import table_spec
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
@@ -42,7 +41,6 @@ from fluvial.stream_apps.pipelines.repair.offline import run_repairs
 from fluvial.stream_apps.pipelines.repair.protocol import Correction, EventCorrection
 from fluvial.stream_apps.pipelines.repair.slices import Offsets, Surroundings
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.warm_up import announced_compilation
 from fluvial.testing.alert_history import MemoryHistory
 from fluvial.testing.inputs import EncodedEvent, Event, InvalidEvent, TopicInput, encode_rows, list_events, list_items
@@ -76,8 +74,8 @@ class Deployment:
             for name, schema in self.schemas.items()
             if roles[name] not in ("events", "dead-letter")
         }
-        results: list[PlannedPipeline | PlannedView] = [*self.pipelines, *catalog.views]
-        self.tables = tuple(table_spec(p, self.schemas[p.result_topic]) for p in results)
+        names = [pipeline.name for pipeline in self.pipelines] + [view.name for view in catalog.views]
+        self.tables = tuple(catalog.results[name].spec for name in names)
         self.writers = TopicEncoders(encoders, self.writer(next(n for n, r in roles.items() if r == "dead-letter")))
 
     def writer(self, topic: str) -> DatumWriter:

@@ -18,17 +18,19 @@ from faust.types import TP
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.diagnostics import failpoints
 from fluvial.errors import PublishError
-from fluvial.operations.provision.tables import TableSpec, cql_type
+from fluvial.plan.results import TableSpec
 from fluvial.run.sink import ALERTS_TABLE
 from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings, WorkerSettings
 from fluvial.sinks.app import Sink, SinkTopic
-from fluvial.sinks.tables import result_target, view_target
+from fluvial.sinks.tables import declared_target, result_target
 from fluvial.stream_apps.checkpoints.segments import segment_topic
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.plan.result_table import cql_type
 from fluvial.stream_apps.pipelines.tasks.extension import PipelineTasks
 from fluvial.stream_apps.stage_factory import StageFactory
+from fluvial.stream_apps.views.plan.result_table import ViewResult
 from fluvial.stream_apps.views.tasks import ViewTasks
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.testing.alert_history import MemoryHistory
@@ -247,7 +249,7 @@ class Simulation:
             self.kafka.create(name, PARTITIONS)
         #: The table of each topic that the sinks read.
         self.written = {p.result_topic: result_target(p.table) for p in deployment.pipelines}
-        self.written |= {view.result_topic: view_target(view.layout) for view in deployment.catalog.views}
+        self.written |= {view.result_topic: declared_target(ViewResult(view)) for view in deployment.catalog.views}
         tables = list(deployment.tables)
         if ALERTS_TOPIC in deployment.schemas:
             self.written[ALERTS_TOPIC] = result_target(ALERTS_TABLE)

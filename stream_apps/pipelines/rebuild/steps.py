@@ -3,7 +3,7 @@
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
-from fluvial.plan.plans import lineage
+from fluvial.stream_apps.pipelines.plan.lineage import lineage
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.steps import reader_of
 

@@ -31,10 +31,10 @@ from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource, log_extent
-from fluvial.stream_apps.views.erase.columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.erase.history import erase_history, open_history
 from fluvial.stream_apps.views.erase.tables import SubjectView
 from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
+from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view, list_computed_keys
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.erased import MarkedViews

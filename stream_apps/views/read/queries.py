@@ -19,6 +19,7 @@ from fluvial.serving.query.pages import AHEAD_WITH_LIMIT, BATCH_BYTES, Page
 from fluvial.serving.query.plan import ALL_TIME, DAY_MS, Query, QueryTable
 from fluvial.serving.query.table_reader import PAGE_ROWS, CqlSelect, KeyRangeReader, read_ahead
 from fluvial.serving.query.tables import find_seen_hours
+from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.stream_apps.views.results.layout import EXACT, FIRST_MS, LAST_MS, NULL_KEY, PARTITION, ROW_ID
 from fluvial.stream_apps.views.results.values import key_cells, read_values
 
@@ -56,7 +57,7 @@ class ViewReader:
     """Executes one query. ``level`` is its consistency level, and ``ahead`` the number of concurrent requests."""
 
     def __init__(self, session: Any, query: Query, level: int | None, ahead: int) -> None:
-        assert query.table.layout is not None
+        assert isinstance(query.table, ViewQueryTable)
         self._session = session
         self._query = query
         self._ahead = min(ahead, max(query.limit, AHEAD_WITH_LIMIT)) if query.limit else ahead

@@ -3,19 +3,32 @@
 from collections.abc import Iterator
 from dataclasses import replace
 
+import numpy as np
 import pyarrow as pa
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.formats.columnar.arrow import arrow_type
 from fluvial.serving.query import QueryTable
 from fluvial.serving.query.plan import MAX_READS
+from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.serving.sql.archives import ArchivedTopic, NewestGenerationScan
-from fluvial.serving.sql.conditions import ALWAYS, Alternative, Condition, KeyTest, any_of, listed_keys
+from fluvial.serving.sql.conditions import ALWAYS, MAX_MS, MIN_MS, Alternative, Condition, KeyTest, any_of, listed_keys
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.results import ResultScan, ResultTable
-from fluvial.serving.sql.series import has_prefix
+from fluvial.serving.sql.results import ResultScan, ResultSource
+from fluvial.serving.sql.series import Series, has_prefix
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import Store
-from fluvial.stream_apps.views.results.layout import DELETED, EXACT, GENERATION, OFFSET, ROW, VERSION_FIELDS, ViewLayout
+from fluvial.stream_apps.views.results.layout import (
+    DELETED,
+    EXACT,
+    GENERATION,
+    LAST_MS,
+    OFFSET,
+    ROW,
+    SHARD,
+    VERSION_FIELDS,
+    ViewLayout,
+)
 from fluvial.stream_apps.views.results.rows import store_keys
 from fluvial.stream_apps.views.results.values import read_values
 
@@ -23,11 +36,11 @@ from fluvial.stream_apps.views.results.values import read_values
 _STORED_CHARACTERS = 200
 
 
-class ViewTable(ResultTable):
+class ViewTable(ResultSource):
     """The rows of a view in Cassandra."""
 
     def __init__(self, store: Store, table: QueryTable) -> None:
-        assert table.layout is not None
+        assert isinstance(table, ViewQueryTable)
         super().__init__(store, table, None)
         self.layout = table.layout
         # The text of a union or a variant does not say which type its value had.
@@ -47,6 +60,9 @@ class ViewTable(ResultTable):
             # Nearly all buckets of a series that spans centuries are empty.
             cells = partitions if partitions.most_buckets <= MAX_READS else cells
         return _ValueScan(self.layout, cells, names, permissions.prefix)
+
+    def spread_series(self, series: Series) -> Series:
+        return spread_series(self.layout, series)
 
     def columns_for(self, demand: Demand, permissions: Permissions) -> list[str]:
         """Return the columns that must be read, at least one."""
@@ -151,3 +167,22 @@ class _ValueScan(Scan):
             for name in {GENERATION, OFFSET, DELETED}.intersection(cells.schema.names):
                 rows = rows.append_column(name, cells[name])
             yield rows.filter(has_prefix(rows[self._layout.key[0]], self._prefix)) if self._prefix else rows
+
+
+def spread_series(layout: ViewLayout, series: Series) -> Series:
+    """Return the series of a view once for each shard, and for each range of buckets that can have their rows.
+
+    The first and the last possible bucket are ranges of their own: they have null and infinite times, which the hours in the
+    catalogue do not cover.
+    """
+    bucket_ms = (31 if layout.bucket == "month" else 1) * DAY_MS
+    edges = np.array([MIN_MS, MIN_MS + bucket_ms, LAST_MS + 1 - bucket_ms, LAST_MS + 1])
+    number, part, shard = np.indices((len(series), 3, layout.shards or 1)).reshape(3, -1)
+    is_middle = part == 1
+    return Series(
+        pa.table({SHARD: shard} if layout.shards else {name: series.keys[name].take(number) for name in layout.key}),
+        np.where(is_middle, np.maximum(series.first[number], edges[1]), edges[part]),
+        np.where(is_middle, np.minimum(series.after[number], edges[2]), edges[part + 1]),
+        series.begin[number],
+        np.where(series.end == MAX_MS, LAST_MS + 1, series.end)[number],
+    )

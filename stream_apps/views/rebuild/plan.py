@@ -12,7 +12,6 @@ from fluvial.formats.avro.sql_types import SQL_TABLE, SQL_TYPE
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import compare_table
 from fluvial.operations.provision.retention import find_short_retentions
-from fluvial.operations.provision.tables import table_spec
 from fluvial.operations.provision.topics import required_retentions
 from fluvial.operations.rebuild.changes import Change, PlanOptions, table_effects
 from fluvial.operations.rebuild.compare import describe_changes, has_state, view_changes
@@ -58,7 +57,7 @@ class ViewPlanner:
         self._rebuilds = rebuilds
         self._options = options
         self._generation = sources.deployed.deployment.generation(view.name)
-        spec = table_spec(view, sources.catalog.schema_of(view.result_topic))
+        spec = sources.catalog.results[view.name].spec
         self._table = compare_table(sources.rows.session, sources.settings.cassandra.keyspace, spec, self._generation)
         self._has_state = has_state(view, sources.deployed)
         # Of rows that no checkpoint accounts for.

@@ -12,6 +12,8 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Literal, Self
 
+from fluvial.declare.durations import DAY_MS
+
 RESERVED_PREFIX = "fluvial_"
 # Spreads the rows of a view without a key.
 SHARD = "fluvial_shard"
@@ -24,6 +26,9 @@ ALL_EXACT = "{}"
 # Cells have times of the years 1 to 9999, which all drivers can read. A null time in the primary key is the first of them.
 FIRST_MS = -62_135_596_800_000
 LAST_MS = 253_402_300_799_999
+# The hours of a view's series cover only the times in this range (epoch ms). Rows with null and infinite times are outside of it,
+# in the first and the last possible bucket. A series that has only those has its first hour after its last.
+CATALOGUED_MS = range(FIRST_MS + DAY_MS, LAST_MS + 1 - DAY_MS)
 # What users write for a null part of a key.
 NULL_KEY = "(null)"
 # A column that readers derive on request: a text that is the same in all versions of a row, and in no other row.

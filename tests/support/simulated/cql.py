@@ -13,7 +13,7 @@ from typing import Any
 
 from cassandra import InvalidRequest, Unavailable, WriteTimeout, WriteType, cqltypes
 
-from fluvial.operations.provision.tables import TableSpec
+from fluvial.plan.results import TableSpec
 from fluvial.testing.cassandra import Cell, Key, RowCells, SimulatedCassandra
 
 PROTOCOL = 5

@@ -19,19 +19,18 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.avro.schema import SCHEMA_DIR, StaticSchemas, load_schema
 from fluvial.operations.provision.tables import (
     Migration,
-    TableSpec,
     apply_migrations,
-    cql_type,
     create_statement,
     migrations_in,
     missing_tables,
     statements,
-    table_spec,
 )
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.plan.graph import Catalog
+from fluvial.plan.results import TableSpec
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.pipelines.plan.result_table import cql_type, table_spec
 from fluvial.stream_apps.shipped import DECLARATION, POSTS_BY_HASHTAG, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.transport.erased import ERASED_TOPIC
 from support.avro_schemas import data_of, without_logical_types

@@ -13,11 +13,11 @@ from fluvial.declare.durations import DAY_MS, HOUR_MS, MINUTE_MS
 from fluvial.declare.tables import Table
 from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import event_topic_of, lineage
 from fluvial.producers.ticks import NO_TICK, LatestTimes, closing_instant, completion_ticks
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling, Window
 from fluvial.stream_apps.pipelines.oracle.oracle import Record, run
+from fluvial.stream_apps.pipelines.plan.lineage import event_topic_of, lineage
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.transport.partitioner import partition_for
 from support.shipped import (

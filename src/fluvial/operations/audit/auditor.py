@@ -30,7 +30,7 @@ from fluvial.operations.audit.ledger import (
 from fluvial.operations.audit.options import RowAuditOptions, RowSelection, WindowStarts
 from fluvial.operations.audit.split_keys import SplitTopic, find_split_topics, split_pipeline
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import TopicPlan, event_topics_of, plan_topics
+from fluvial.plan.plans import TopicPlan, plan_topics
 from fluvial.settings import CassandraSettings, Settings
 from fluvial.storage.cassandra import DRIVER_ERRORS, connected
 from fluvial.storage.log.replays import MissingReplaysError, ReplayRecord, ReplayRecords
@@ -48,6 +48,7 @@ from fluvial.stream_apps.pipelines.oracle.comparison import (
 )
 from fluvial.stream_apps.pipelines.oracle.from_kafka import parse
 from fluvial.stream_apps.pipelines.oracle.split_windows import CombiningReplay, WindowPart
+from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.placement import key_fields
 from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views

@@ -32,6 +32,7 @@ from fluvial.producers.external.erased_ids import store_erased_ids
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.serving.query import describe_table, describe_tables
 from fluvial.serving.query.tables import CATALOGUE, no_answer
+from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.settings import Settings
 from fluvial.sinks.scans import lifetime_of, table_lifetimes
 from fluvial.storage.archive.erasing import count_archived, erase_archived
@@ -345,7 +346,7 @@ class Erasure:
         with connected(cassandra, "write", keyspace=cassandra.keyspace) as session:
             tables = SubjectTables(session, self._subject, self._catalog.select_results())
             for table in describe_tables(session, cassandra.keyspace):
-                if table.layout is not None:
+                if isinstance(table, ViewQueryTable):
                     self._has_views = True
                     continue
                 report(ProgressStep("tables", table.name))

@@ -20,6 +20,7 @@ from fluvial.formats.columnar.arrow import key_value
 from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column, Longs, Spans
 from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.operations.erase.topics import Subject
+from fluvial.plan.results import ResultTable
 from fluvial.serving.query import QueryTable, describe_table, key_text, parse_key
 from fluvial.serving.query.table_reader import CqlSelect, read_ahead
 from fluvial.serving.query.tables import all_series, catalogues_of
@@ -30,7 +31,6 @@ from fluvial.storage.cassandra.names import protect_name
 from fluvial.storage.log.replays import MissingReplaysError, ReplayRecords
 from fluvial.storage.log.versions import generation_of, last_version, version_of
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.plan.planned import PlannedView
 
 CONCURRENCY = 64
 ALERTS = "alerts"
@@ -87,7 +87,7 @@ class TableRows:
 class SubjectTables:
     """The rows of one subject in a keyspace. Blocking; all methods raise the driver's errors."""
 
-    def __init__(self, session: Any, subject: Subject, pipelines: Sequence[PlannedPipeline | PlannedView]) -> None:
+    def __init__(self, session: Any, subject: Subject, pipelines: Sequence[ResultTable]) -> None:
         self._session = session
         self._subject = subject
         self._pipelines = pipelines

@@ -15,6 +15,7 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import SchemaSource, load_schema
 from fluvial.formats.columnar.records import I64, Column, EventColumns, Longs, Mask, RecordColumns, Spans, StringLists
 from fluvial.plan.graph import Catalog
+from fluvial.plan.results import ResultTable
 from fluvial.producers.convert.privacy import DELETIONS
 from fluvial.serving.query import parse_key
 from fluvial.storage.archive.cells import RECORD, from_arrow
@@ -22,8 +23,7 @@ from fluvial.storage.archive.events import column_name
 from fluvial.stream_apps.pipelines.declare.joins import RIGHT_PREFIX
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import requests_with_fields
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.erase.columns import id_columns_of_view
-from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, id_texts
 
 DELETION = "fluvial.social.PostDeletion"
@@ -57,14 +57,14 @@ class Subject:
             self.is_named_in(str(value)) for label, value in values.items() if not is_number or self.field in label
         )
 
-    def owns_alert(self, pipelines: Iterable[PlannedPipeline | PlannedView], pipeline_name: str, key: str) -> bool:
+    def owns_alert(self, pipelines: Iterable[ResultTable], pipeline_name: str, key: str) -> bool:
         """Return whether an alert with this pipeline or view and key text is about the subject."""
         source = next((pipeline for pipeline in pipelines if pipeline.name == pipeline_name), None)
         if source is None:
             return False
         if (pipeline_name, key) in self.computed_alerts:
             return True
-        id_names = id_columns_of_view(source, self.field) if isinstance(source, PlannedView) else [self.field]
+        id_names = source.list_id_columns(self.field)
         return any(
             name in id_names and part in self.ids for name, part in zip(source.key, parse_key(key), strict=False)
         )
@@ -166,7 +166,7 @@ class RecordMatcher:
         self,
         topic: SearchedTopic,
         subject: Subject,
-        pipelines: Collection[PlannedPipeline | PlannedView],
+        pipelines: Collection[ResultTable],
         schemas: SchemaSource,
         event_offsets: ErasedOffsets = NOTHING_ERASED,
     ) -> None:

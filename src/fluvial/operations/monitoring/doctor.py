@@ -18,7 +18,7 @@ from fluvial.operations.monitoring.servers import SERVER_NAMES, next_step, unrea
 from fluvial.operations.provision import Finding, SettingDifference
 from fluvial.operations.provision.deployment import declared_migrations
 from fluvial.operations.provision.retention import find_short_retentions
-from fluvial.operations.provision.tables import ensure_keyspace, missing_tables, table_spec, verify_table
+from fluvial.operations.provision.tables import ensure_keyspace, missing_tables, verify_table
 from fluvial.operations.provision.topics import ensure_topics, required_retentions, topic_specs
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import PSEUDONYM, pseudonym_keys
@@ -317,8 +317,8 @@ def _cassandra(settings: Settings, catalog: Catalog) -> Iterator[Advice]:
                 "`fluvial init` creates them; `fluvial replay` recomputes the rows",
             )  # fmt: skip
         present = [p for p in catalog.pipelines if p.table.name not in missing]
-        specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in present]
-        specs += [table_spec(view, catalog.schema_of(view.result_topic)) for view in catalog.views]
+        specs = [catalog.results[p.name].spec for p in present]
+        specs += [catalog.results[view.name].spec for view in catalog.views]
         found = [ensure_keyspace(session, settings.cassandra), *(verify_table(session, keyspace, s) for s in specs)]
         yield from _findings("tables", found)
         yield from check_readability(session, settings, catalog)

@@ -8,7 +8,8 @@ from cassandra.metadata import protect_value
 
 from fluvial.errors import ProvisioningError, SchemaError
 from fluvial.formats.avro.registry import Registry
-from fluvial.operations.provision.tables import CqlSession, TableSpec, create, create_statement, stored_table
+from fluvial.operations.provision.tables import CqlSession, create, create_statement, stored_table
+from fluvial.plan.results import TableSpec
 from fluvial.storage.cassandra import DRIVER_ERRORS
 from fluvial.storage.cassandra.names import protect_name
 from fluvial.storage.log.versions import last_version
@@ -77,7 +78,7 @@ def alter_table(session: CqlSession, keyspace: str, spec: TableSpec, generation:
     ]
     stored = stored_table(session, keyspace, spec.name)
     if stored is not None and not change.replaced_because and spec.note not in stored.note:
-        comment = protect_value(spec.note if spec.is_view else f"{stored.note} {spec.note}".strip())
+        comment = protect_value(spec.note if spec.owns_comment else f"{stored.note} {spec.note}".strip())
         statements.append(f"ALTER TABLE {table} WITH comment = {comment}")
     for statement in statements:
         try:

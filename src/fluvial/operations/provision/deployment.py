@@ -16,7 +16,6 @@ from fluvial.operations.provision.tables import (
     ensure_keyspace,
     ensure_table,
     migrations_in,
-    table_spec,
     verify_table,
 )
 from fluvial.operations.provision.topics import ensure_topics, required_retentions, topic_specs
@@ -108,7 +107,7 @@ def _tables(session: CqlSession, cassandra: CassandraSettings, catalog: Catalog)
     findings += apply_migrations(session, cassandra.keyspace, migrations)
     # Tables with CQL files are only verified: whoever maintains the files changes the tables.
     own = created_tables(migrations)
-    specs = [table_spec(p, catalog.schema_of(p.result_topic)) for p in catalog.select_results()]
+    specs = [result.spec for result in catalog.select_results()]
     return findings + [
         (verify_table if spec.name in own else ensure_table)(session, cassandra.keyspace, spec) for spec in specs
     ]

@@ -15,12 +15,9 @@ from cassandra.protocol import ConfigurationException
 
 from fluvial.errors import ProvisioningError
 from fluvial.operations.provision import Finding, SettingDifference, compared_finding
-from fluvial.serving.query.tables import OWN_NAMES
+from fluvial.plan.results import TableSpec
 from fluvial.settings import CassandraSettings
 from fluvial.storage.cassandra.names import protect_name
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.transport.deployment import APPLY_HINT
 
 
@@ -180,78 +177,7 @@ def statements(text: str) -> list[str]:
     return [s for s in out if s]
 
 
-_CQL_TYPES = {
-    "string": "text",
-    "bytes": "blob",
-    "boolean": "boolean",
-    "int": "int",
-    "long": "bigint",
-    "float": "float",
-    "double": "double",
-}
-_LOGICAL = {"timestamp-millis": "timestamp", "date": "date"}
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,47}")
-
-
-@dataclass(frozen=True, slots=True)
-class TableSpec:
-    """The table that a pipeline's rows need: the CQL type of each column, and the keys in order.
-
-    ``note`` is a sentence that readers need in its comment.
-    """
-
-    name: str
-    columns: Mapping[str, str]
-    partition_key: tuple[str, ...]
-    clustering: tuple[tuple[str, str], ...]
-    note: str = ""
-
-    @property
-    def is_view(self) -> bool:
-        """Whether it is the table of a view. Then the note is its layout, and the whole comment."""
-        return ViewLayout.from_comment(self.note) is not None
-
-
-def table_spec(pipeline: PlannedPipeline | PlannedView, rows: Mapping[str, Any]) -> TableSpec:
-    """Return the table of a view, or of a pipeline: a column per field of its rows' schema, and the bucket's date."""
-    if isinstance(pipeline, PlannedView):
-        layout = pipeline.layout
-        order = tuple((name, "desc" if name == layout.time else "asc") for name in layout.clustering)
-        return TableSpec(layout.name, layout.cql_types, layout.partition_key, order, layout.comment)
-    table = pipeline.table
-    columns = {f["name"]: cql_type(f["type"]) for f in rows["fields"]}
-    if table.bucket is not None:
-        columns[str(table.bucket)] = "date"
-    clustering = tuple((name, "desc" if name == "window_start" else "asc") for name in table.clustering_columns())
-    note = "" if pipeline.named_aggregates.agrees_with_short_form() else OWN_NAMES
-    return TableSpec(table.name, columns, table.partition_columns, clustering, note)
-
-
-def cql_type(avro: Any) -> str:
-    """Return the CQL type for an Avro type; nullable types use their other branch.
-
-    Raises:
-        ProvisioningError: there is none.
-    """
-    if isinstance(avro, list):
-        rest = [b for b in avro if b != "null"]
-        if len(rest) == 1:
-            return cql_type(rest[0])
-    elif isinstance(avro, Mapping):
-        if avro.get("logicalType") in _LOGICAL:
-            return _LOGICAL[avro["logicalType"]]
-        if avro["type"] == "array":
-            return f"frozen<list<{cql_type(avro['items'])}>>"
-        if avro["type"] == "enum":
-            return "text"
-        if avro["type"] == "fixed":
-            return "blob"
-        return cql_type(avro["type"])
-    elif avro in _CQL_TYPES:
-        return _CQL_TYPES[avro]
-    raise ProvisioningError(
-        f"there is no CQL type for the Avro type {avro}", hint="use a plain type in the event's schema"
-    )
 
 
 def ensure_keyspace(session: CqlSession, cassandra: CassandraSettings) -> Finding:
@@ -295,7 +221,7 @@ def create_statement(spec: TableSpec) -> str:
     order = ", ".join(f"{protect_name(name)} {direction.upper()}" for name, direction in spec.clustering)
     # Time-window compaction would group rows by their write timestamps, which are offsets.
     compaction = "{'class': 'UnifiedCompactionStrategy', 'scaling_parameters': 'T4'}"
-    comment = spec.note if spec.is_view else f"Rows of the pipeline {spec.name}. {spec.note}".strip()
+    comment = spec.note if spec.owns_comment else f"Rows of the pipeline {spec.name}. {spec.note}".strip()
     return (
         f"CREATE TABLE IF NOT EXISTS {protect_name(spec.name)} (\n    "
         + ",\n    ".join([*columns, f"PRIMARY KEY ({primary_key})"])
@@ -359,7 +285,9 @@ def verify_table(session: CqlSession, keyspace: str, spec: TableSpec) -> Finding
     differences += _compaction(session, keyspace, spec.name)
     if spec.note not in stored.note:
         hint = "readers would limit its quantiles to columns of other values: ALTER TABLE … WITH comment"
-        differences.append(SettingDifference("comment", stored.note, spec.note, APPLY_HINT if spec.is_view else hint))
+        differences.append(
+            SettingDifference("comment", stored.note, spec.note, APPLY_HINT if spec.owns_comment else hint)
+        )
     return compared_finding("table", spec.name, differences)
 
 

@@ -7,6 +7,7 @@ from fluvial.errors import PipelineError
 from fluvial.formats.parsing.timestamps import ms_from_datetime
 from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.plan.digests import DIGEST, SELECT_OF
+from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
@@ -134,14 +135,14 @@ def lost_checkpoints(topic: str, deployed: Deployed) -> tuple[str, bool] | None:
     return None
 
 
-def removed_pipelines(declared: Collection[PlannedPipeline | PlannedView], deployed: Deployed) -> list[str]:
+def removed_pipelines(catalog: Catalog, deployed: Deployed) -> list[str]:
     """Return the pipelines and views that have a state but are no longer declared."""
     rebuilds = deployed.deployment.rebuilds
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
     names.update(deployed.states_by_owner)
     names |= {name for name in rebuilds if "." not in name}
-    names -= {one.name for one in declared}
-    names -= {writer_of(one) for one in declared if isinstance(one, PlannedPipeline)}
+    names -= set(catalog.results)
+    names -= {writer_of(one) for one in catalog.pipelines}
     return sorted(name for name in names if name not in rebuilds or rebuilds[name].status != "removed")
 
 

@@ -29,7 +29,6 @@ from fluvial.operations.rebuild.deployed import Deployed
 from fluvial.operations.rebuild.reach import Cut, ReachFinder, now_ms
 from fluvial.operations.rebuild.stored_rows import StoredRows
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import event_topics_of
 from fluvial.producers.convert.privacy import NO_PRIVACY_RULES, PrivacyRules, dry_run_keys, topic_privacy_rules
 from fluvial.producers.event_topics import event_fields
 from fluvial.producers.external.conversion import Converter, record_format
@@ -41,6 +40,7 @@ from fluvial.producers.external.progress import offsets_between
 from fluvial.producers.external.sampling import read_cleanup_policy
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
+from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of
 from fluvial.transport.erased import read_erased
 
 # With other values of these options, records can have events that had none.

@@ -7,7 +7,6 @@ from dataclasses import replace
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.operations.provision.alterations import TableChange, compare_table
-from fluvial.operations.provision.tables import table_spec
 from fluvial.operations.rebuild.changes import Change, ChangePlan, PlanOptions, table_effects
 from fluvial.operations.rebuild.compare import (
     has_state,
@@ -29,6 +28,7 @@ from fluvial.producers.external.positions import read_positions
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
+from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from fluvial.stream_apps.pipelines.rebuild.replays import needs_written_rows, replays_to_repeat
 from fluvial.stream_apps.pipelines.rebuild.steps import Step, with_dependents
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange
@@ -129,7 +129,7 @@ class _ChangePlanner:
                 changes.append(change)
             elif name in rebuilds and rebuilds[name].is_unfinished:
                 changes.append(self._resumed_views.get(name) or self._describe_unfinished(name, rebuilds[name]))
-        removed = removed_pipelines(self._catalog.select_results(), self._deployed)
+        removed = removed_pipelines(self._catalog, self._deployed)
         dropped = self._tables_to_drop(removed)
         suspended, discarded = self._divide_undeclared_views()
         for name in dict.fromkeys([*removed, *dropped, *discarded]):

@@ -26,12 +26,10 @@ from fluvial.operations.stores.marks import (
 from fluvial.operations.stores.rows import RowSampler
 from fluvial.operations.stores.topics import first_offsets, mark_topics, truncated_partitions
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import event_topics_of, lineage
+from fluvial.plan.results import ResultTable
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import cassandra_errors, connected
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, read_deployment
 from fluvial.transport.groups import CommittedOffsets
@@ -207,22 +205,14 @@ class StoreCheck:
         stored = {name: read_marks(self._session, self._keyspace, name) for name in names}
         return {name: m for name, m in stored.items() if m and m.generation >= self._deployment.generation(name)}
 
-    def _sources(self, pipeline: PlannedPipeline | PlannedView) -> list[str]:
-        """Return the topics through which events reach a pipeline, the event topics first."""
-        if isinstance(pipeline, PlannedView):
-            return list(dict.fromkeys(pipeline.route))
-        steps = lineage(pipeline, self._catalog.pipelines)
-        copies = [topic for step in steps for topic in step.copy_topics or (step.source,)]
-        return list(dict.fromkeys([*event_topics_of(pipeline, self._catalog.pipelines), *copies]))
-
-    def _inputs(self, pipeline: PlannedPipeline | PlannedView) -> list[str]:
-        return [*self._sources(pipeline), self._checkpoint_topic]
+    def _inputs(self, pipeline: ResultTable) -> list[str]:
+        return [*pipeline.source_topics, self._checkpoint_topic]
 
     def _source_losses(self, stored: Mapping[str, Marks], current: Mapping[str, TopicMark]) -> list[Loss]:
         losses: list[Loss] = []
         changes: dict[tuple[str, TopicMark], tuple[LossKind, str] | None] = {}
         for pipeline in (p for p in self._pipelines if p.name in stored):
-            marks, sources = stored[pipeline.name], self._sources(pipeline)
+            marks, sources = stored[pipeline.name], pipeline.source_topics
             for topic in (t for t in self._inputs(pipeline) if t in marks.topics and t in current):
                 mark = marks.topics[topic]
                 if (topic, mark) not in changes:
@@ -249,7 +239,7 @@ class StoreCheck:
         return any(any(first_offsets(self._admin, t, len(current[t].ends))) for t in topics if t in current)
 
     def _check_results(
-        self, pipeline: PlannedPipeline | PlannedView, marks: Marks, current: TopicMark
+        self, pipeline: ResultTable, marks: Marks, current: TopicMark
     ) -> tuple[WrittenMark | None, list[Loss]]:
         """Return the next mark of a pipeline's written rows, and the losses of its result topic and table."""
         topic, losses = pipeline.result_topic, []
@@ -269,9 +259,7 @@ class StoreCheck:
             losses.append(Loss(pipeline.name, "table lost", reason, marks.generation, stops_services=False))
         return written, losses
 
-    def _check_table(
-        self, pipeline: PlannedPipeline | PlannedView, marks: Marks, current: TopicMark
-    ) -> WrittenMark | None:
+    def _check_table(self, pipeline: ResultTable, marks: Marks, current: TopicMark) -> WrittenMark | None:
         """Return the first mark whose rows are missing, or else the newest one."""
         topic, partitions = pipeline.result_topic, len(current.ends)
         earlier = [m for m in (marks.written, self._last_written.get(pipeline.name)) if m and m.topic_id == current.id]

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 from typing import Any
 
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import event_topic_of, lineage
 from fluvial.serving.alerts.stored import TABLE as ALERTS
 from fluvial.serving.api.problems import ApiError
 from fluvial.serving.query import key_text
@@ -15,6 +14,7 @@ from fluvial.serving.sql import Permissions
 from fluvial.serving.web.access_log import log_user
 from fluvial.serving.web.keys import Grant, RateLimiter
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
+from fluvial.stream_apps.pipelines.plan.lineage import event_topic_of, lineage
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 MAX_CREDENTIAL_LENGTH = 1_024

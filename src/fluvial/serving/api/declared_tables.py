@@ -6,7 +6,6 @@ from typing import Literal
 from pydantic import BaseModel, Field
 
 from fluvial.declare.durations import DAY_MS
-from fluvial.plan.plans import lineage
 from fluvial.stream_apps.pipelines.aggregates import (
     Aggregate,
     Count,
@@ -25,6 +24,7 @@ from fluvial.stream_apps.pipelines.aggregates import (
     Top,
 )
 from fluvial.stream_apps.pipelines.plan.fingerprints import digest_of
+from fluvial.stream_apps.pipelines.plan.lineage import lineage
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 Role = Literal["count", "amount", "mean", "least", "greatest", "value", "ranking", "other"]

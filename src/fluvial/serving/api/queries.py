@@ -34,7 +34,7 @@ from fluvial.serving.api.reader import ApiReader
 from fluvial.serving.output.tabular import in_zone
 from fluvial.serving.query import Page, Position, Query, QueryError, QueryTable, TimeRange, iso, plan
 from fluvial.serving.query.fill import Fill, FillingReader, filled_table, parse_fill, seen_in_catalogue
-from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError, parse_keys
+from fluvial.serving.query.plan import NoAnswerError, QueryTooLargeError
 from fluvial.stream_apps.pipelines.declare.windows import AlignedWindow, Window
 
 # Columns that are also read, to determine whether the response can still change.
@@ -93,7 +93,7 @@ def plan_query(
     place = cursors.read(request.canonical, request.cursor) if request.cursor is not None else None
     table = _table(reader, request, None if place is None else place[0], access)
     asks_for_newest = request.order == "newest" and request.limit > 0 and request.fill is None
-    if request.span is None and table.bucket is not None and table.layout is None and not asks_for_newest:
+    if request.span is None and table.needs_range and not asks_for_newest:
         raise missing_bound("from")
     table, fill = _filled(table, request, (windows or {}).get(table.name))
     _check_columns(table, request)
@@ -240,17 +240,13 @@ def check_keys(table: str, names: Sequence[str], keys: Sequence[tuple[str, ...]]
 
 
 def stored_keys(table: QueryTable, keys: Sequence[tuple[str, ...]]) -> Sequence[tuple[Any, ...]]:
-    """Return keys as a table has them. In a view, several texts mean the same key, such as 1.5 and 1.50.
+    """Return keys as a table has them.
 
     Raises:
         ApiError: a text is no value of its column.
     """
-    if table.layout is None or not table.key:
-        return keys
-    from fluvial.stream_apps.views.results.values import key_cells  # loads DuckDB
-
     try:
-        return key_cells(table.layout, parse_keys(table, keys))
+        return table.normalize_keys(keys)
     except KeyTextError as e:
         raise ApiError("bad-key", e.message[:300], where="key", hint=e.hint) from None
 

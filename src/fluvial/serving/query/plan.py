@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta, tzinfo
 from itertools import islice
-from typing import Any, Literal
+from typing import Any, ClassVar, Literal
 from urllib.parse import unquote
 
 import pyarrow as pa
@@ -22,7 +22,6 @@ from fluvial.errors import FluvialError
 from fluvial.formats.columnar.arrow import arrow_type, key_value
 from fluvial.formats.parsing.timestamps import EARLIEST, iso
 from fluvial.storage.cassandra.names import protect_name
-from fluvial.stream_apps.views.results.layout import NULL_KEY, ROW, SHARD, ViewLayout
 
 QUANTILES = frozenset({"p50", "p95", "p99"})
 _BOUNDS = ("min", "max")
@@ -103,7 +102,7 @@ class QueryTable:
 
     Without a ``bucket``, it has the latest event of each key: ``time`` is a regular column, and ``then`` is always ascending.
 
-    The table of a view has a ``layout``, and ``columns`` are only those of the view. Without a ``bucket``, its ``time`` is empty.
+    ``has_recent_rows`` says that the times of its newest rows are usually near the present, and that series keep their rows.
     """
 
     keyspace: str
@@ -114,31 +113,26 @@ class QueryTable:
     columns: tuple[tuple[str, str], ...]
     then: tuple[str, ...] = ()
     aggregates: tuple[str, ...] = ()
-    layout: ViewLayout | None = None
+    has_recent_rows: ClassVar[bool] = True
 
     @property
     def bucket_column(self) -> str | None:
         """The column that has its bucket."""
-        return self.layout.bucket_column if self.layout else self.bucket
+        return self.bucket
 
     @property
     def cell_types(self) -> Mapping[str, str]:
         """The CQL type of each stored column."""
-        return self.layout.cql_types if self.layout else dict(self.columns)
+        return dict(self.columns)
 
     @property
     def arrow_types(self) -> dict[str, pa.DataType]:
         """The type of each column that a query can return."""
-        if self.layout is None:
-            return {name: arrow_type(kind) for name, kind in self.columns}
-        from fluvial.stream_apps.views.results.values import value_schema  # loads DuckDB
-
-        return {field.name: field.type for field in value_schema(self.layout)} | {ROW: pa.string()}
+        return {name: arrow_type(kind) for name, kind in self.columns}
 
     def localize(self, moment: datetime, zone: tzinfo) -> datetime:
-        """Return the bound of a range for an instant. Dates and times without a zone are stored as if they were UTC."""
-        is_local = self.layout is not None and dict(self.layout.columns).get(self.time) in ("DATE", "TIMESTAMP")
-        return moment.astimezone(zone).replace(tzinfo=UTC) if is_local else moment
+        """Return the bound of a range for an instant."""
+        return moment
 
     @property
     def cql_name(self) -> str:
@@ -148,18 +142,17 @@ class QueryTable:
     @property
     def window_ms(self) -> int | None:
         """The length of its windows, from its name (``…_minute``, ``…_hour``, ``…_day``); None for any other name."""
-        return None if self.bucket is None or self.layout else _WINDOWS.get(self.name.rpartition("_")[2])
+        return None if self.bucket is None else _WINDOWS.get(self.name.rpartition("_")[2])
 
     @property
     def partition_columns(self) -> tuple[str, ...]:
         """All columns of the partition key, with the bucket last."""
-        shard = SHARD if self.layout and self.layout.shards else None
-        return (*(name for name, _ in self.key), *filter(None, [shard, self.bucket_column]))
+        return (*(name for name, _ in self.key), *filter(None, [self.bucket]))
 
     @property
     def token_columns(self) -> tuple[str, ...]:
         """The columns of the partition key in Cassandra's order."""
-        return self.layout.partition_key if self.layout else self.partition_columns
+        return self.partition_columns
 
     @property
     def cql_token(self) -> str:
@@ -178,7 +171,34 @@ class QueryTable:
     @property
     def final(self) -> bool:
         """Whether its rows have a ``final`` column."""
-        return self.layout is None and any(name == "final" for name, _ in self.columns)
+        return any(name == "final" for name, _ in self.columns)
+
+    @property
+    def needs_range(self) -> bool:
+        """Whether a query needs a time range, unless it asks for the newest rows."""
+        return self.bucket is not None
+
+    @property
+    def query_hint(self) -> str:
+        """What follows the key in an example of ``fluvial query``."""
+        return " --from -1h" if self.time else ""
+
+    def is_open_ended(self, query: "Query") -> bool:
+        """See `Query.is_open_ended`."""
+        return query.range.begin == EARLIEST and query.order == "newest" and query.limit > 0
+
+    def parse_keys(self, keys: Sequence[Sequence[str]]) -> list[tuple[Any, ...]]:
+        """Return keys in the types of their columns in Cassandra.
+
+        Raises:
+            QueryError: a key has the wrong number of parts.
+            KeyTextError: a text does not fit its column's type.
+        """
+        return [parse_parts(self, key) for key in keys]
+
+    def normalize_keys(self, keys: Sequence[tuple[str, ...]]) -> Sequence[tuple[Any, ...]]:
+        """Return keys so that those with the same meaning, such as 1.5 and 1.50, have the same `key_text`."""
+        return keys
 
 
 @dataclass(frozen=True, slots=True)
@@ -222,9 +242,7 @@ class Query:
     @property
     def is_open_ended(self) -> bool:
         """Whether it asks for rows of any age. The catalogue of series then says which buckets to read."""
-        if self.table.layout:
-            return self.range.begin == ALL_TIME.begin or self.range.end == ALL_TIME.end
-        return self.range.begin == EARLIEST and self.order == "newest" and self.limit > 0
+        return self.table.is_open_ended(self)
 
     @property
     def fetched(self) -> tuple[str, ...]:
@@ -285,12 +303,12 @@ def plan(
         raise QueryError(f"no key of {table.name} is given", hint=f"a key is {' and '.join(names)}")
     if len(keys) > MAX_KEYS:
         raise QueryError(f"{len(keys):,} keys in one query; the limit is {MAX_KEYS:,}", hint="use several queries")
-    values = ((),) if is_whole_table else tuple(dict.fromkeys(parse_keys(table, keys)))
+    values = ((),) if is_whole_table else tuple(dict.fromkeys(table.parse_keys(keys)))
     known = [name for name, _ in table.columns]
     unknown = [c for c in columns if c not in table.arrow_types]
     if unknown:
         raise QueryError(f"{table.name} has no column {', '.join(unknown)}", hint=f"its columns are {', '.join(known)}")
-    if span is None and table.bucket is not None and table.layout is None and not (order == "newest" and limit):
+    if span is None and table.needs_range and not (order == "newest" and limit):
         raise QueryError(
             f"a query of {table.name} needs a time range",
             hint='give its start and its end, or order="newest" and a limit',
@@ -358,40 +376,18 @@ def _whole_ms(moment: datetime) -> datetime:
     return moment.astimezone(UTC) + timedelta(microseconds=-moment.microsecond % 1000)
 
 
-def parse_keys(table: QueryTable, keys: Sequence[Sequence[str]]) -> list[tuple[Any, ...]]:
-    """Return keys in the types of their columns in Cassandra; null parts stay `NULL_KEY`.
-
-    Raises:
-        QueryError: a key has the wrong number of parts.
-        KeyTextError: a text does not fit its column's type.
-    """
-    parsed = [_key(table, key) for key in keys]
-    if table.layout is None:
-        return parsed
-    from fluvial.stream_apps.views.results.values import key_cells  # loads DuckDB
-
-    return [
-        tuple(NULL_KEY if part == NULL_KEY else cell for part, cell in zip(key, cells, strict=True))
-        for key, cells in zip(parsed, key_cells(table.layout, parsed), strict=True)
-    ]
-
-
-def _key(table: QueryTable, key: Sequence[str]) -> tuple[Any, ...]:
+def parse_parts(table: QueryTable, key: Sequence[str], null_text: str | None = None) -> tuple[Any, ...]:
+    """Return one key for `QueryTable.parse_keys`. Parts that equal ``null_text`` stay as they are."""
     names = [name for name, _ in table.key]
     if len(key) != len(names):
         arguments = " ".join([table.name, *(name.upper() for name in names)])
         keyless = "time only" if table.time else "no key"
-        hint = f"fluvial query {arguments}"
-        if table.layout is not None:
-            hint += f', or for all rows: fluvial sql "FROM {table.name}"'
-        elif table.time:
-            hint += " --from -1h"
         raise QueryError(
             f"{table.name} is read by {' and '.join(names) or keyless}, given {_plural(len(key), 'key')}",
-            hint=hint,
+            hint=f"fluvial query {arguments}{table.query_hint}",
         )
     return tuple(
-        text if table.layout and text == NULL_KEY else key_value(text, kind, name)
+        text if text == null_text else key_value(text, kind, name)
         for text, (name, kind) in zip(key, table.key, strict=True)
     )
 

@@ -29,6 +29,7 @@ from fluvial.serving.query.plan import (
 )
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader, list_partitions, read_ahead
 from fluvial.serving.query.tables import all_series, catalogues_of, find_seen_hours, no_answer
+from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.storage.cassandra import DRIVER_ERRORS, max_in_values, prepare_cached
 from fluvial.storage.cassandra.names import protect_name
 
@@ -69,7 +70,7 @@ def read_pages(
     level = _level(consistency)
     left = query.limit or None
     try:
-        if query.table.layout:
+        if isinstance(query.table, ViewQueryTable):
             from fluvial.stream_apps.views.read.queries import ViewReader  # loads DuckDB
 
             yield from ViewReader(session, query, level, ahead).read_pages(batch_rows)
@@ -118,8 +119,8 @@ def read_latest(session: Any, query: Query, count: int) -> pa.Table:
     if query.table.bucket is None:
         return _newest_of_latest(session, replace(query, range=TimeRange(EARLIEST, end), limit=0, after=None), count)
     recent, begin = (end - min(timedelta(days=days), end - EARLIEST) for days in (RECENT_DAYS, LATEST_DAYS))
-    if query.table.layout:
-        recent = begin = EARLIEST  # its times need not be near the present
+    if not query.table.has_recent_rows:
+        recent = begin = EARLIEST
     found = []
     for key in query.keys:
         newest = replace(query, keys=(key,), range=TimeRange(recent, end), order="newest", limit=count, after=None)
@@ -158,7 +159,7 @@ def non_empty_tables(session: Any, tables: Sequence[QueryTable]) -> list[QueryTa
 
 def _has_rows(session: Any, table: QueryTable) -> bool:
     seen = []
-    if table.layout is None and catalogues_of(session, table.keyspace):
+    if table.has_recent_rows and catalogues_of(session, table.keyspace):
         some = islice(all_series(session, table.keyspace, table=table.name, page=SAMPLED_SERIES), SAMPLED_SERIES)
         seen = [(last, text) for text, _, last in some if last is not None]
     if not seen:

@@ -14,24 +14,21 @@ import pyarrow as pa
 from cassandra import ReadFailure
 from cassandra.metadata import Murmur3Token
 
+from fluvial.declare.tables import OWN_NAMES
 from fluvial.formats.columnar.arrow import UTC_MS, key_value
 from fluvial.serving.query.key_ranges import KeyRange
-from fluvial.serving.query.plan import DAY_MS, NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
+from fluvial.serving.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader, list_partitions
+from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.storage.cassandra import DRIVER_ERRORS, prepare_cached
 from fluvial.storage.cassandra.names import protect_name
-from fluvial.stream_apps.views.results.layout import FIRST_MS, LAST_MS, PARTITION, ROW_ID, ViewLayout
+from fluvial.stream_apps.views.results.layout import PARTITION, ROW_ID, ViewLayout
 
-# The hours of a view's series cover only the times in this range (epoch ms). Rows with null and infinite times are outside of it,
-# in the first and the last possible bucket. A series that has only those has its first hour after its last.
-CATALOGUED_MS = range(FIRST_MS + DAY_MS, LAST_MS + 1 - DAY_MS)
 KNOWN_PARTITIONS = 1_000
 TOMBSTONES_HINT = "the usual cause is too many tombstones: see docs/reference/operations.md#tombstones"
 # The assumed interval between the rows of a table of raw rows: one second.
 RAW_MS = 1_000
 RAW = "readings"
-# In the comment of a table: columns such as p95 and max do not describe the same values, so R45 does not apply.
-OWN_NAMES = "Quantiles are not limited by other columns."
 # The service's internal tables.
 _INTERNAL = frozenset({"schema_migrations"})
 # Cassandra sorts regular columns by name; these are in a meaningful order, with unknown ones between the two groups.
@@ -122,16 +119,16 @@ def no_answer(about: str, error: Exception) -> NoAnswerError:
 
 
 def _resolution(table: QueryTable, base: str) -> int | None:
-    if table.name == f"{base}_{RAW}" and table.layout is None:
+    if table.name == f"{base}_{RAW}" and table.has_recent_rows:
         return RAW_MS
     return table.window_ms if table.name.rpartition("_")[0] == base else None
 
 
-def describe_view(keyspace: str, name: str, layout: ViewLayout) -> QueryTable:
+def describe_view(keyspace: str, name: str, layout: ViewLayout) -> ViewQueryTable:
     """Return a table that has the rows of a view."""
     key = tuple((column, layout.cql_types[column]) for column in layout.key)
     columns = tuple((column, layout.cql_types[column]) for column, _ in layout.columns)
-    return QueryTable(
+    return ViewQueryTable(
         keyspace, name, key, layout.bucket, layout.time or "", columns, (PARTITION, ROW_ID), layout=layout
     )
 

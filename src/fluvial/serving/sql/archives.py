@@ -16,7 +16,7 @@ from fluvial.formats.avro.sql_types import TOMBSTONE, parse_sql_type
 from fluvial.formats.columnar.arrow import UTC_MS
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Alternative, Condition
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.results import ResultTable
+from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import has_prefix
 from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Permissions, Scan, Source
 from fluvial.storage.archive.storage import ArchiveError, ArchiveFile
@@ -57,7 +57,7 @@ class ArchivedTopic:
 class ArchivedResults(Source):
     """The newest version of each archived row of a pipeline, unless it is a deletion."""
 
-    def __init__(self, location: str, topic: str, stored: ResultTable) -> None:
+    def __init__(self, location: str, topic: str, stored: ResultSource) -> None:
         command = f"fluvial archive --results {stored.table.name}"
         self._archive = ArchivedTopic(location, topic, "results", command)
         self.schema = stored.schema

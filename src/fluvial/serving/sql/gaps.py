@@ -14,7 +14,7 @@ from fluvial.serving.query.fill import FillingReader, filled_table, parse_fill
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.errors import StatementError
-from fluvial.serving.sql.results import ResultTable, table_schema
+from fluvial.serving.sql.results import ResultSource, table_schema
 from fluvial.serving.sql.series import Series, catalogued_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.statements import FilledTable
@@ -30,7 +30,7 @@ class FilledResultTable(Source):
         Raises:
             StatementError: the table has no regular windows, or the method or the age is invalid.
         """
-        if not isinstance(stored, ResultTable):
+        if not isinstance(stored, ResultSource):
             raise StatementError(f"fill_gaps: {call.table} is not a result table", hint="name the table of a pipeline")
         window = stored.window if isinstance(stored.window, AlignedWindow) else None
         try:

@@ -15,7 +15,7 @@ from fluvial.serving.query.plan import limited, limits
 from fluvial.serving.query.tables import SHARDS
 from fluvial.serving.sql.conditions import listed_keys
 from fluvial.serving.sql.demands import Demand
-from fluvial.serving.sql.series import Series, catalogued_series, listed_series, series_filter, spread_series
+from fluvial.serving.sql.series import Series, catalogued_series, listed_series, series_filter
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import Partitions, Reading, Store
 from fluvial.stream_apps.pipelines.declare.windows import Window
@@ -35,7 +35,7 @@ def table_schema(table: QueryTable) -> pa.Schema:
     return pa.schema([(name, types[name]) for name, _ in table.columns if name != table.bucket_column])
 
 
-class ResultTable(Source):
+class ResultSource(Source):
     """A table in Cassandra. ``window`` is that of its pipeline, if that is declared."""
 
     def __init__(self, store: Store, table: QueryTable, window: Window | None) -> None:
@@ -51,15 +51,19 @@ class ResultTable(Source):
         """Find the partitions to read."""
         return ResultScan(self, demand, permissions, advance)
 
+    def spread_series(self, series: Series) -> Series:
+        """Return each series once for each range of partitions that can have its rows."""
+        return series
+
 
 class _Reads:
     """The partitions of some series: of each, ``counts`` buckets from the bucket number ``first``."""
 
-    def __init__(self, table: QueryTable, series: Series) -> None:
-        self._table = table
+    def __init__(self, source: ResultSource, series: Series) -> None:
+        self._table = table = source.table
         self._unit = "datetime64[M]" if table.bucket == "month" else "datetime64[D]"
         if table.bucket is not None:
-            series = spread_series(table.layout, series) if table.layout else series
+            series = source.spread_series(series)
             series = series.filter(np.maximum(series.begin, series.first) < np.minimum(series.end, series.after))
         self.series = series
         # The catalogue only chooses buckets. A bucket is read for the whole range, in case its entry is being written.
@@ -112,7 +116,7 @@ class _Reads:
 class ResultScan(Scan):
     """Reads the cells of the partitions that can have demanded rows."""
 
-    def __init__(self, source: ResultTable, demand: Demand, permissions: Permissions, advance: Advance) -> None:
+    def __init__(self, source: ResultSource, demand: Demand, permissions: Permissions, advance: Advance) -> None:
         self._source = source
         self._table = table = source.table
         self._demand = demand
@@ -156,14 +160,14 @@ class ResultScan(Scan):
     def _first_reads(self) -> tuple[_Reads, int]:
         table, condition = self._table, self._demand.condition
         if (keys := listed_keys(condition, self._source.key)) is not None:
-            reads = _Reads(table, listed_series(table, keys, condition, self._prefix))
+            reads = _Reads(self._source, listed_series(table, keys, condition, self._prefix))
             if reads.total <= FEW_BUCKETS * len(keys):
                 return reads, 1
         selection = series_filter(table, condition, self._prefix)
         self._shards = self._source.store.series(table, selection)
         self._entries.append(next(self._shards))
         if len(self._entries[0]) >= SAMPLED_SERIES and (second := next(self._shards, None)) is not None:
-            sample = _Reads(table, catalogued_series(table, self._entries[0], condition, self._prefix))
+            sample = _Reads(self._source, catalogued_series(table, self._entries[0], condition, self._prefix))
             self._entries.append(second)
             return sample, SHARDS
         return self._read_catalogue(), 1
@@ -177,7 +181,7 @@ class ResultScan(Scan):
             self._advance(0)
             self._entries.append(shard)
         entries = pa.concat_tables(self._entries)
-        return _Reads(self._table, catalogued_series(self._table, entries, self._demand.condition, self._prefix))
+        return _Reads(self._source, catalogued_series(self._table, entries, self._demand.condition, self._prefix))
 
     def _most_rows(self, reads: _Reads) -> float:
         table, window = self._table, self._source.window

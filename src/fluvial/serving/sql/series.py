@@ -9,7 +9,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from fluvial.declare.durations import DAY_MS, HOUR_MS
+from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.columnar.arrow import arrow_type
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.formats.parsing.timestamps import datetime_from_ms
@@ -18,7 +18,6 @@ from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Condition, listed_key
 from fluvial.serving.sql.demands import Demand
 from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
 from fluvial.serving.sql.store import SERIES_SCHEMA, SeriesFilter, Store
-from fluvial.stream_apps.views.results.layout import LAST_MS, SHARD, ViewLayout
 
 MAX_PREFIXES = 8
 # Keys of other types have several text forms.
@@ -99,25 +98,6 @@ def catalogued_series(table: QueryTable, entries: pa.Table, condition: Condition
     np.maximum.at(greatest, series, last + HOUR_MS)
     keys = pa.table({name: column.take(rows) for name, column in columns.items()})
     return _select(keys, least, greatest, condition, prefix)
-
-
-def spread_series(layout: ViewLayout, series: Series) -> Series:
-    """Return the series of a view once for each shard, and for each range of buckets that can have their rows.
-
-    The first and the last possible bucket are ranges of their own: they have null and infinite times, which the hours in the
-    catalogue do not cover.
-    """
-    bucket_ms = (31 if layout.bucket == "month" else 1) * DAY_MS
-    edges = np.array([MIN_MS, MIN_MS + bucket_ms, LAST_MS + 1 - bucket_ms, LAST_MS + 1])
-    number, part, shard = np.indices((len(series), 3, layout.shards or 1)).reshape(3, -1)
-    is_middle = part == 1
-    return Series(
-        pa.table({SHARD: shard} if layout.shards else {name: series.keys[name].take(number) for name in layout.key}),
-        np.where(is_middle, np.maximum(series.first[number], edges[1]), edges[part]),
-        np.where(is_middle, np.minimum(series.after[number], edges[2]), edges[part + 1]),
-        series.begin[number],
-        np.where(series.end == MAX_MS, LAST_MS + 1, series.end)[number],
-    )
 
 
 def has_prefix(ids: Any, prefix: str) -> Any:

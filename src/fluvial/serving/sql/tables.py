@@ -7,8 +7,9 @@ from functools import cache, partial
 
 from fluvial.plan.graph import Catalog
 from fluvial.serving.query import QueryTable
+from fluvial.serving.query.view_table import ViewQueryTable
 from fluvial.serving.sql.archives import ArchivedEvents, ArchivedResults, may_be_archived
-from fluvial.serving.sql.results import ResultTable
+from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import SeriesList
 from fluvial.serving.sql.sources import Source, WholeTable
 from fluvial.serving.sql.store import Store
@@ -40,13 +41,13 @@ def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str,
     pipelines = {pipeline.table.name: pipeline for pipeline in catalog.pipelines}
     tables = {SERIES: SqlTable(partial(SeriesList, store, stored), None)}
     for table in stored:
-        if table.layout:
+        if isinstance(table, ViewQueryTable):
             of_view = _view_tables(store, table, settings, catalog)
             # As with pipelines, a table hides the archive of another that has its name.
             tables = of_view | tables | {table.name.lower(): of_view[table.name.lower()]}
             continue
         pipeline = pipelines.get(table.name)
-        result = cache(partial(ResultTable, store, table, pipeline.window if pipeline else None))
+        result = cache(partial(ResultSource, store, table, pipeline.window if pipeline else None))
         tables[table.name.lower()] = SqlTable(result, table.name)
         if (location := settings.cassandra.results_archive) and pipeline and table.bucket is not None:
             archived = partial(ArchivedResults, location, pipeline.result_topic, result())

@@ -13,8 +13,8 @@ from fluvial.operations.erase.topics import Subject
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.live import LiveBatch, LiveRow
 from fluvial.storage.archive.erased_values import redact_values
-from fluvial.stream_apps.views.erase.columns import list_computed_keys
 from fluvial.stream_apps.views.erase.history import _COLUMNS, _KAFKA, open_history
+from fluvial.stream_apps.views.plan.id_columns import list_computed_keys
 from fluvial.stream_apps.views.results.layout import ViewLayout
 from fluvial.transport.erased import ErasedWindows
 from fluvial.transport.offset_bitmaps import BLOCK_OFFSETS, OffsetBitmaps

@@ -19,7 +19,6 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.formats.columnar.columns import doubles, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import RecordColumns
-from fluvial.operations.provision.tables import table_spec
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api.live import LiveRowEncoder
 from fluvial.serving.query import QueryTable, TimeRange, describe_tables, plan
@@ -29,6 +28,7 @@ from fluvial.stream_apps.pipelines.alerts import check
 from fluvial.stream_apps.pipelines.declare.pipelines import AGGREGATES, Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Hopping
 from fluvial.stream_apps.pipelines.oracle.sketches import quantile
+from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from fluvial.stream_apps.pipelines.replay.arrow_rows import plain_table
 from fluvial.stream_apps.pipelines.replay.comparison import compare_rows
 from fluvial.stream_apps.pipelines.replay.ranges import WindowRange

@@ -32,9 +32,9 @@ from fluvial import (
     testing,
 )
 from fluvial.errors import FluvialError, PipelineError
-from fluvial.operations.provision.tables import table_spec
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.pipelines.plan.fingerprints import pipeline_fingerprint
+from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from support.aggregates import MEASURES, LeastExcess, measures, write_schema
 
 

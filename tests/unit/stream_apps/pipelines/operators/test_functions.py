@@ -13,7 +13,6 @@ from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.schema import DatumWriter, StaticSchemas
 from fluvial.formats.columnar.columns import doubles, longs, spans_from_strings
 from fluvial.formats.columnar.records import EventColumns, RecordColumns
-from fluvial.operations.provision.tables import table_spec
 from fluvial.plan.plans import plan_topics
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
 from fluvial.stream_apps.operators.batch import EVENT, StageBatch
@@ -22,6 +21,7 @@ from fluvial.stream_apps.pipelines.operators import functions
 from fluvial.stream_apps.pipelines.operators.functions import apply_functions
 from fluvial.stream_apps.pipelines.oracle.oracle import Record, run
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.pipelines.plan.result_table import table_spec
 from fluvial.stream_apps.pipelines.plan.row_schemas import result_schema
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.transport.dead_letters import DeadLetterLimit

@@ -1,0 +1,53 @@
+"""The result table of a view."""
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from fluvial.declare.tables import Table
+from fluvial.formats.columnar.records import I64, Column, EventColumns, take
+from fluvial.plan.results import ResultTable, TableSpec
+from fluvial.storage.log.versions import generation_of, offset_of
+from fluvial.stream_apps.views.plan.id_columns import id_columns_of_view
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.layout import CATALOGUED_MS, EXACT
+
+
+class ViewResult(ResultTable):
+    """Its rows never expire. Their records have their bucket, so that is an ordinary part of the partition key."""
+
+    has_final_rows = False
+    version_cql = f"WRITETIME({EXACT})"
+    catalogued_ms = CATALOGUED_MS
+
+    def __init__(self, view: PlannedView) -> None:
+        self._view = view
+        self._layout = layout = view.layout
+        self.name = view.name
+        self.result_topic = view.result_topic
+        self.table = Table(view.name, layout.partition_key, None, layout.clustering)
+        self.key = view.key
+        self.series_key = layout.key
+        self.time = layout.time or ""
+        self.source_topics = list(dict.fromkeys(view.route))
+
+    @property
+    def spec(self) -> TableSpec:
+        layout = self._layout
+        order = tuple((name, "desc" if name == layout.time else "asc") for name in layout.clustering)
+        return TableSpec(self.name, layout.cql_types, layout.partition_key, order, layout.comment, owns_comment=True)
+
+    def read_version(self, selected: Sequence[int | None]) -> tuple[int, int]:
+        return generation_of(selected[0] or 0), offset_of(selected[0] or 0)
+
+    def read_primary_keys(self, events: EventColumns, rows: I64) -> Mapping[str, Sequence[Any]]:
+        from fluvial.stream_apps.views.results.rows import fields_to_cells  # loads DuckDB
+
+        layout = self._layout
+        fields = [layout.fields[name] for name in (*layout.partition_key, *layout.clustering)]
+        return dict(fields_to_cells(layout, {name: take(events.columns[name], rows) for name in fields}).to_pydict())
+
+    def name_columns(self, fields: Mapping[str, Column]) -> Mapping[str, Column]:
+        return {name: fields[field] for name, field in self._layout.fields.items()}
+
+    def list_id_columns(self, field: str) -> list[str]:
+        return id_columns_of_view(self._view, field)
