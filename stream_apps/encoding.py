@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import numpy as np
 
@@ -12,29 +13,13 @@ from fluvial.formats.columnar.columns import double_lists, doubles, longs, repea
 from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import Column, Spans
 from fluvial.plan.plans import TopicPlan
-from fluvial.stream_apps.operators.protocol import Copies, StageOutput, TopicColumns, ViewChanges
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.transport.dead_letters import DeadLetter
+from fluvial.stream_apps.operators.protocol import Copies, EncodedColumns, EncodedRecords, StageOutput, TopicColumns
 from fluvial.transport.deletions import DELETED_HEADER, blank_fields
 from fluvial.transport.publisher import ProducerRecord
 from fluvial.transport.record_batches import GENERATION_HEADER, TICK_HEADER, UPSTREAM_HEADER
 
-
-@dataclass(frozen=True, slots=True)
-class EncodedColumns:
-    """Encoded records for one topic, as columns."""
-
-    topic: str
-    keys: Spans
-    values: Spans
-
-
-@dataclass(frozen=True, slots=True)
-class EncodedRecords:
-    """A few encoded records, with headers or a given partition."""
-
-    topic: str
-    records: list[ProducerRecord]
+if TYPE_CHECKING:
+    from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +36,7 @@ def encode_output(
 ) -> list[EncodedColumns | EncodedRecords]:
     """Encode an output in the order in which it must be published. CPU-bound: run it in a thread.
 
-    ``partitions`` has the partition count of each rekeyed topic. Rows of views that are too large for Kafka are added to
+    ``partitions`` has the partition count of each rekeyed topic. Rows that are too large for Kafka are added to
     ``output.failures``.
     """
     parts = [(p.result_topic, record_keys(columns, p.key), columns) for p, columns in output.rows]
@@ -65,8 +50,8 @@ def encode_output(
     ]
     encoded += [encode_deletions(p, writers.encoders[p.result_topic], rows) for p, rows in output.deleted]
     encoded += [_encode_plain(records, writers.encoders[records.topic]) for records in output.plain]
-    for changes in output.views:
-        encoded += _encode_changes(changes, writers.encoders[changes.view.result_topic], plan.topic, output.failures)
+    for changes in output.changes:
+        encoded += changes.encode(writers.encoders, plan.topic, output.failures)
     if output.marks:
         encoded.append(EncodedRecords(plan.topic, output.marks))
     if dead := output.dead + output.failures:
@@ -75,18 +60,6 @@ def encode_output(
     for copies in output.rekeyed:
         encoded += _encode_copies(copies, writers, partitions[copies.rekey.topic])
     return encoded
-
-
-def _encode_changes(
-    changes: ViewChanges, encoder: Encoder, source_topic: str, failures: list[DeadLetter]
-) -> Iterator[EncodedColumns | EncodedRecords]:
-    from fluvial.stream_apps.views.results.records import encode_changes  # loads DuckDB, which pipelines do without
-
-    keys, values, is_deletion = encode_changes(changes, encoder, source_topic, failures)
-    if is_deletion.any():
-        yield as_deletions(changes.view.result_topic, keys.take(is_deletion), values.take(is_deletion))
-    if not is_deletion.all():
-        yield EncodedColumns(changes.view.result_topic, keys.take(~is_deletion), values.take(~is_deletion))
 
 
 def _encode_plain(records: TopicColumns, encoder: Encoder) -> EncodedColumns | EncodedRecords:
@@ -115,7 +88,7 @@ def _encode_copies(
         yield EncodedRecords(rekey.topic, [ProducerRecord(None, None, headers, partition=p) for p in range(partitions)])
 
 
-def encode_deletions(pipeline: PlannedPipeline, encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
+def encode_deletions(pipeline: "PlannedPipeline", encoder: Encoder, rows: Mapping[str, Column]) -> EncodedRecords:
     """Return the records that delete rows. ``encoder`` is that of the pipeline's result topic.
 
     ``rows`` has the key fields, ``window_start`` and ``window_end`` of the rows, and the ``generation``, ``source_partition``

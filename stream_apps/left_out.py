@@ -8,8 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from fluvial.declare.topics import REPARTITION_SUFFIX
-from fluvial.stream_apps.pipelines.declare.joins import JOIN_SUFFIX
+from fluvial.declare.topics import JOIN_SUFFIX, REPARTITION_SUFFIX
 
 Components = Mapping[str, Mapping[str, Any]]
 

@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from fluvial.diagnostics.traces import TraceSpan
-from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords
+from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords
 from fluvial.transport.app import BatchApp
 from fluvial.transport.publisher import DRAIN_SECONDS, Delivery, Publisher, publish_traced
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
-from typing import Any, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 import numpy as np
 
@@ -25,15 +25,15 @@ from fluvial.stream_apps.operators.protocol import (
     ignore_progress,
 )
 from fluvial.stream_apps.operators.registry import build_operator
-from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
-from fluvial.stream_apps.pipelines.plan.descriptions import describe_pipeline
-from fluvial.stream_apps.pipelines.repair.protocol import Repairs
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
 from fluvial.stream_apps.validation import Rejection, validate_records
-from fluvial.stream_apps.views.plan.descriptions import describe_view
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
+    from fluvial.stream_apps.pipelines.repair.protocol import Repairs
 
 _Operator = TypeVar("_Operator", bound=Operator)
 
@@ -95,7 +95,7 @@ class PartitionStage:
         upstream_partitions: int = 0,
         partitioning: Partitioning | None = None,
         rebuilds: StageRebuilds | None = None,
-        lookups: Lookups = NO_LOOKUPS,
+        lookups: "Lookups | None" = None,
         partitions: Mapping[str, int] | None = None,
         settings: WorkerSettings | None = None,
     ) -> None:
@@ -304,8 +304,7 @@ class PartitionStage:
             "revision": self.rebuilds.deployment.revision,
             "declared": {
                 **self._left_out_declarations,
-                **{pipeline.name: describe_pipeline(pipeline) for pipeline in self.plan.pipelines},
-                **{view.name: describe_view(view) for view in self.plan.views},
+                **{step.name: parts for step in self.plan.steps if (parts := step.describe())},
             },
             "records": self.records,
             "ticks": self.ticks,

@@ -25,12 +25,12 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission
 from fluvial.stream_apps.assignment import Assignment
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
-from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, TopicEncoders, encode_output
+from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.gap_hint import GapAdvisor
 from fluvial.stream_apps.hand_over import HandOver, PartitionDroppedError
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import StageOutput, ignore_progress
+from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput, ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState, start_task, wait_for_tasks
 from fluvial.stream_apps.publishing import publish_output, publisher_of, wait_for_deliveries
 from fluvial.stream_apps.stage import PartitionStage

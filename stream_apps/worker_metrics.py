@@ -4,6 +4,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from faust.types import TP
 
@@ -12,11 +13,11 @@ from fluvial.diagnostics.metrics import ArrayHistogram, LabelledCounter, MetricF
 from fluvial.formats.columnar.records import Longs, Spans
 from fluvial.stream_apps.operators.protocol import StageOutput
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.service import pending_corrections
-from fluvial.stream_apps.pipelines.repair.protocol import Correction
 from fluvial.stream_apps.stage import PartitionStage
-from fluvial.stream_apps.views.plan.nodes import SIGN
-from fluvial.stream_apps.views.plan.planned import ViewStep
 from fluvial.transport.dead_letters import named_pipelines
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.pipelines.repair.protocol import Correction
 
 # Outcomes of records in the ledger, and the label values of the metric.
 OUTCOMES = {
@@ -28,8 +29,6 @@ OUTCOMES = {
     "filtered": "filtered",
 }
 REPAIR_OUTCOMES = ("repaired", "unrepairable")
-# The label values of a view's changes, with their signs.
-VIEW_CHANGES = {"added": 1, "removed": -1}
 
 
 @dataclass(slots=True)
@@ -65,8 +64,9 @@ class WorkerMetrics:
     _bytes: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.CHECKPOINT_BYTES))
     _alerts: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.ALERTS))
     _repairs: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.REPAIRS))
-    _view_changes: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.VIEW_CHANGES))
-    _view_failures: LabelledCounter = field(default_factory=lambda: LabelledCounter(metrics.VIEW_FAILURES))
+    _operator_counters: dict[metrics.MetricSpec, LabelledCounter] = field(
+        default_factory=lambda: {spec: LabelledCounter(spec) for spec in (metrics.VIEW_CHANGES, metrics.VIEW_FAILURES)}
+    )
     _seen: dict[TP, _PartitionStatus] = field(default_factory=dict)
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
@@ -77,10 +77,9 @@ class WorkerMetrics:
             # Start at 0: Prometheus sees no increase in a counter that first appears with 3.
             for tally in (self._records, self._checkpoints, self._failures, self._bytes):
                 tally.add(0, stage.plan.topic)
-            for view in stage.plan.views:
-                self._view_failures.add(0, view.name)
-                for change in VIEW_CHANGES:
-                    self._view_changes.add(0, view.name, change)
+            for branch in stage.branches:
+                for metric, labels in branch.head.list_counters():
+                    self._count(metric, labels, 0)
             for pipeline in now.ledger:
                 for outcome in OUTCOMES.values():
                     self._events.add(0, stage.plan.topic, pipeline, outcome)
@@ -118,7 +117,11 @@ class WorkerMetrics:
                 done = int(final.values.sum())
                 self._rows.add(done, p.name, "final")
                 self._rows.add(len(final) - done, p.name, "early")
-            self._count_views(out)
+            for metric, labels, amount in out.counts:
+                self._count(metric, labels, amount)
+            for report in out.failures:
+                for owner in named_pipelines(report.fields["error_message"]):
+                    self._count(metrics.VIEW_FAILURES, (owner,), 1)
             for alerts in out.alerts:
                 rules = alerts["rule"]
                 states = alerts["state"]
@@ -127,16 +130,10 @@ class WorkerMetrics:
                 for i in range(len(rules)):
                     self._alerts.add(1, (rules.bytes_at(i) or b"").decode(), (states.bytes_at(i) or b"").decode())
 
-    def _count_views(self, output: StageOutput) -> None:
-        for changes in output.views:
-            signs = changes.rows[SIGN].to_numpy()
-            for change, sign in VIEW_CHANGES.items():
-                self._view_changes.add(int((signs == sign).sum()), changes.view.name, change)
-        for report in output.failures:
-            for view in named_pipelines(report.fields["error_message"]):
-                self._view_failures.add(1, view)
+    def _count(self, metric: metrics.MetricSpec, labels: tuple[str, ...], amount: int) -> None:
+        self._operator_counters.setdefault(metric, LabelledCounter(metric)).add(amount, *labels)
 
-    def repair(self, stage: PartitionStage, corrections: Sequence[Correction]) -> None:
+    def repair(self, stage: PartitionStage, corrections: Sequence["Correction"]) -> None:
         """Count a finished job of the repair."""
         ledger = stage.ledger()
         with self._lock:
@@ -173,7 +170,7 @@ class WorkerMetrics:
             tallies = (
                 self._records, self._events, self._rows, self._checkpoints, self._failures, self._bytes, self._alerts,
             )  # fmt: skip
-            for tally in (*tallies, self._repairs, self._view_changes, self._view_failures):
+            for tally in (*tallies, self._repairs, *self._operator_counters.values()):
                 yield tally.family()
         now = self.wall()
         clock = self.clock()
@@ -241,7 +238,7 @@ def _find_views_behind(stage: PartitionStage) -> dict[str, int | None]:
     """Return for each view the timestamp from which records are dirty or unread; None if none is."""
     times = {}
     for branch in stage.branches:
-        if isinstance(branch.step, ViewStep):
+        if branch.head.lag_metric is metrics.VIEW_LAG:
             has_unread = stage.is_backlog or branch.next_offset < stage.live_offset
             times[branch.step.owner] = branch.head.dirty_since_ms or (branch.newest_record_ms if has_unread else None)
     return times

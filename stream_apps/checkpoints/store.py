@@ -60,8 +60,7 @@ from fluvial.stream_apps.checkpoints.segments import (
     segment_topic,
     write_keys,
 )
-from fluvial.stream_apps.checkpoints.snapshots import Immutable, blocks_of
-from fluvial.stream_apps.pipelines.engine.released_checkpoints import RELEASED_CLOCKS
+from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable, blocks_of
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 

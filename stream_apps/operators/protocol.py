@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Self
 from numpy.typing import NDArray
 
 from fluvial.diagnostics.metrics import MetricSpec
+from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.records import I64, Column, Mask, RecordColumns, Spans
 from fluvial.plan.digests import Fingerprint
 from fluvial.plan.plans import TopicPlan
@@ -32,16 +33,15 @@ from fluvial.settings import WorkerSettings
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.batch import StageBatch
 from fluvial.stream_apps.operators.flush import Flush
-from fluvial.stream_apps.pipelines.engine.windows import Aggregated
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.validation import Rejection
-from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.dead_letters import DeadLetter
 from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.publisher import ProducerRecord
 
 if TYPE_CHECKING:
+    from fluvial.stream_apps.pipelines.engine.windows import Aggregated
     from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
+    from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
     from fluvial.stream_apps.pipelines.repair.protocol import Repairs
 
 Arrays = Mapping[str, NDArray[Any]]
@@ -59,7 +59,7 @@ class Copies:
         watermark: the time (epoch ms) to announce to every partition of the topic after the records, if there is one.
     """
 
-    rekey: PlannedRekey
+    rekey: "PlannedRekey"
     partition: int
     generation: int
     columns: Mapping[str, Column]
@@ -78,36 +78,49 @@ class TopicColumns:
 
 
 @dataclass(frozen=True, slots=True)
-class ViewChanges:
-    """What one refresh has changed in a view, and the version of these changes.
+class EncodedColumns:
+    """Encoded records for one topic, as columns."""
 
-    ``rows`` is an Arrow table with the view's columns, an id and a sign. An id has at most one removal, and then one addition.
-    """
+    topic: str
+    keys: Spans
+    values: Spans
 
-    view: PlannedView
-    rows: Any
-    generation: int
-    partition: int
-    offset: int
-    # Kafka's timestamp of the record at that offset.
-    time_ms: int = 0
+
+@dataclass(frozen=True, slots=True)
+class EncodedRecords:
+    """A few encoded records, with headers or a given partition."""
+
+    topic: str
+    records: list[ProducerRecord]
+
+
+class ResultChanges(ABC):
+    """Upserts and deletions for a result topic, in a form that only their operator knows."""
+
+    @abstractmethod
+    def encode(
+        self, encoders: Mapping[str, Encoder], source_topic: str, failures: list[DeadLetter]
+    ) -> Iterator[EncodedColumns | EncodedRecords]:
+        """Yield the records in their order, and report the rows that cannot be published in ``failures``."""
 
 
 @dataclass(frozen=True, slots=True)
 class StageOutput:
     """The output of a batch. Publish all of it before acknowledging the batch or writing a checkpoint that covers it."""
 
-    rows: list[tuple[PlannedPipeline, dict[str, Column]]] = field(default_factory=list)
+    rows: list[tuple["PlannedPipeline", dict[str, Column]]] = field(default_factory=list)
     late: list[tuple[Spans, dict[str, Column]]] = field(default_factory=list)
     dead: list[DeadLetter] = field(default_factory=list)
     rekeyed: list[Copies] = field(default_factory=list)
     alerts: list[Mapping[str, Column]] = field(default_factory=list)
     records: int = 0
     # Rows to delete, as `encoding.encode_deletions` takes them.
-    deleted: list[tuple[PlannedPipeline, dict[str, Column]]] = field(default_factory=list)
+    deleted: list[tuple["PlannedPipeline", dict[str, Column]]] = field(default_factory=list)
     # Records for any output topic, encoded with that topic's schema. A new operator usually needs only these.
     plain: list[TopicColumns] = field(default_factory=list)
-    views: list[ViewChanges] = field(default_factory=list)
+    changes: list[ResultChanges] = field(default_factory=list)
+    # Increments of counters: the metric, its label values and the amount.
+    counts: list[tuple[MetricSpec, tuple[str, ...], int]] = field(default_factory=list)
     # Records for the stage's own partition.
     marks: list[ProducerRecord] = field(default_factory=list)
     # Reports of rows for which an expression fails. Their records are valid, so the ledger does not count them.
@@ -137,7 +150,7 @@ class Flow:
     batch: StageBatch
     log_end: int
     output: StageOutput
-    aggregated: Aggregated | None = None
+    aggregated: "Aggregated | None" = None
     rejections: list[Rejection] = field(default_factory=list)
     report_progress: Callable[[], None] = ignore_progress
 
@@ -168,7 +181,7 @@ class OperatorContext:
     generation: int
     upstream_partitions: int
     deployment: DeploymentRecord
-    lookups: "Lookups"
+    lookups: "Lookups | None"
     partitions: Mapping[str, int]
     settings: WorkerSettings
     head: "Operator | None" = None
@@ -183,13 +196,15 @@ class Operator(ABC):
             refuses a checkpoint with another one.
         repairs: its invalidations: the keys and times whose published rows later records have made outdated. `process` adds
             to them, and the repair service recomputes them from the log. None if `process` leaves no row outdated.
-        dirty_since_ms: of a view, Kafka's timestamp of the oldest processed record that its output does not cover yet.
+        lag_metric: the gauge for the age of the oldest record that it has not read or published, if it has one.
+        dirty_since_ms: for that, Kafka's timestamp of the oldest processed record that its output does not cover yet.
         erasures: how often an erasure has changed its state in this process. No earlier checkpoint may stay after that.
     """
 
     name: str
     fingerprint: Fingerprint
     repairs: "Repairs | None" = None
+    lag_metric: MetricSpec | None = None
     dirty_since_ms: int | None = None
     erasures: int = 0
 
@@ -244,6 +259,10 @@ class Operator(ABC):
         Each counts once, as ``ticks``, ``aggregated``, ``duplicates``, ``late`` or ``filtered``. The counts belong to the state.
         """
         return None
+
+    def list_counters(self) -> list[tuple[MetricSpec, tuple[str, ...]]]:
+        """Return the metrics and label values of its `StageOutput.counts`, so that these start at 0."""
+        return []
 
     def gauges(self) -> Mapping[MetricSpec, float]:
         """Return the values of metrics whose only label is the step's owner. Those of all partitions are added."""

@@ -18,15 +18,7 @@ from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import (
-    Arrays,
-    Flow,
-    Operator,
-    OperatorContext,
-    StageOutput,
-    TopicColumns,
-    ViewChanges,
-)
+from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput, TopicColumns
 from fluvial.stream_apps.views.alert_timing import AlertTimer
 from fluvial.stream_apps.views.alerts import ViewAlerts
 from fluvial.stream_apps.views.dataflow import TABLE, Dataflow
@@ -41,8 +33,9 @@ from fluvial.stream_apps.views.marks import (
     with_memory_limit,
 )
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange
-from fluvial.stream_apps.views.plan.planned import ViewStep
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange
+from fluvial.stream_apps.views.plan.step import ViewStep
+from fluvial.stream_apps.views.results.records import ViewChanges
 from fluvial.stream_apps.views.shuffle import Piece, Receiver, cut_pieces
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.changes import Failure
@@ -62,11 +55,15 @@ RECORD_OVERHEAD_BYTES = 32
 # So an expensive view is refreshed less often, and leaves the threads to the others.
 BUSY_SHARE = 0.1
 IDLE_SHARE = 0.5
+# The label values of changes in metrics, with their signs.
+_CHANGE_SIGNS = {"added": 1, "removed": -1}
 _OUTCOMES = ("ticks", "aggregated", "duplicates", "filtered")
 
 
 class ViewOperator(Operator):
     """Runs the nodes of a view on one partition of a table, or of the view's own topic."""
+
+    lag_metric = metrics.VIEW_LAG
 
     @classmethod
     def from_step(cls, step: ViewStep, context: OperatorContext) -> Self:
@@ -225,7 +222,10 @@ class ViewOperator(Operator):
         if self._alerts is not None and refreshed.last_changes is not None:
             self._alerts.observe(refreshed.last_changes, offset)
         if refreshed.result is not None:
-            flow.output.views.append(
+            signs = refreshed.result[SIGN].to_numpy()
+            for change, sign in _CHANGE_SIGNS.items():
+                flow.output.counts.append((metrics.VIEW_CHANGES, (self.name, change), int((signs == sign).sum())))
+            flow.output.changes.append(
                 ViewChanges(self.view, refreshed.result, context.generation, context.partition, offset, time_ms)
             )
         for number in sorted({*refreshed.exchanged, *refreshed.purged}):
@@ -315,6 +315,10 @@ class ViewOperator(Operator):
         offsets = self._list_pending_alerts()[:1]
         offsets += [self._published_before] if self.dataflow.is_dirty or self._can_retry_groups else []
         return counts | ({"holds_rows": 1, "published_before": min(offsets)} if offsets else {})
+
+    def list_counters(self) -> list[tuple[metrics.MetricSpec, tuple[str, ...]]]:
+        changes = [(metrics.VIEW_CHANGES, (self.name, change)) for change in _CHANGE_SIGNS]
+        return [*changes, (metrics.VIEW_FAILURES, (self.name,))]
 
     def gauges(self) -> Mapping[metrics.MetricSpec, float]:
         """Return the size of its stored rows."""

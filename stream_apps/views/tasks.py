@@ -7,7 +7,7 @@ from fluvial.stream_apps.extensions import WorkerExtension
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.tasks.cpu_budget import CpuBudget
-from fluvial.stream_apps.views.plan.planned import ViewStep
+from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.worker import FETCH_BYTES, Worker
 from fluvial.transport.app import FetchOptions
 from fluvial.transport.fetch_pace import BACKLOG_WAIT_MS

@@ -27,9 +27,9 @@ from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.producers.ticks import partition_tick
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, blocks_of
-from fluvial.stream_apps.encoding import EncodedColumns, EncodedRecords, encode_output
+from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, StageOutput
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import Lookups
 from fluvial.stream_apps.pipelines.operators.lookup.table import LookupTable
 from fluvial.stream_apps.pipelines.replay.arrow_rows import as_columns, plain_table, result_table
@@ -247,7 +247,7 @@ class Stages:
         with self._count_cpu():
             parts = encode_output(output, stage.plan, self._deployment.writers, self._partitions)
         names = self._result_schema.names
-        for changes in output.views:
+        for changes in output.changes:
             self.checksum += sum_hashes(changes.rows, names, SIGN)
         for _, columns in output.rows:
             rows = result_table(columns)

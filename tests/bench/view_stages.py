@@ -16,9 +16,9 @@ from fluvial.formats.columnar.records import RecordColumns
 from fluvial.library.events import encode_table_rows
 from fluvial.plan.graph import Catalog
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.encoding import EncodedRecords, encode_output
+from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.protocol import EncodedRecords, StageOutput
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.workspace import open_workspace
@@ -85,7 +85,7 @@ class Stages:
     def _publish(self, stage: PartitionStage, output: StageOutput, started: float) -> None:
         parts = encode_output(output, stage.plan, self._deployment.writers, self._partitions)
         self.cpu_seconds += time.thread_time() - started
-        for changes in output.views:
+        for changes in output.changes:
             self.checksum += sum_hashes(changes.rows, [column.name for column in changes.view.columns], SIGN)
         for part in parts:
             if isinstance(part, EncodedRecords) and part.topic in self._stages:

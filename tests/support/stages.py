@@ -14,8 +14,8 @@ from fluvial.declare.declaration import Declaration
 from fluvial.formats.columnar.records import RecordColumns
 from fluvial.plan.graph import Catalog
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.encoding import EncodedColumns, encode_output
-from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.encoding import encode_output
+from fluvial.stream_apps.operators.protocol import EncodedColumns, StageOutput
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.testing.memory import ANY_TIME_MS, Deployment, encoded
 from fluvial.transport.dead_letters import DeadLetterLimit

@@ -16,8 +16,9 @@ from fluvial.formats.avro.schema import StaticSchemas
 from fluvial.plan.graph import Catalog
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
-from fluvial.stream_apps.encoding import EncodedColumns, encode_output
+from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
+from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.testing.memory import Deployment
@@ -119,7 +120,7 @@ class ViewWorker:
         output = stage.process(columns_of(*place, records, end), log_end=end + 1)
         assert not output.dead
         assert not output.marks
-        for changes in output.views:
+        for changes in output.changes:
             for row in changes.rows.to_pylist():
                 row_key = stage.partition, row.pop(ID)
                 if row.pop(SIGN) > 0:

@@ -13,6 +13,7 @@ from fluvial.formats.parsing.arguments import CheckedArguments, require_type
 LATE_SUFFIX = ".late"
 DEAD_LETTER_SUFFIX = ".dead-letter"
 REPARTITION_SUFFIX = ".repartition"
+JOIN_SUFFIX = ".join"
 # A topic's name with this suffix stands for its external source, in dead letters and in the names of topics.
 SOURCE_SUFFIX = ".source"
 

@@ -12,7 +12,8 @@ from fluvial.plan.steps import Step
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, WindowStep
-from fluvial.stream_apps.views.plan.planned import PlannedView, ViewStep
+from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import ViewStep
 
 
 @dataclass(frozen=True)
@@ -43,8 +44,8 @@ class TopicPlan:
 
     @property
     def needs_ticks(self) -> bool:
-        """Whether it is an event topic whose time must advance without events. Views close no windows."""
-        return self.upstream is None and len(self.steps) > len(self.views)
+        """Whether it is an event topic whose time must advance without events."""
+        return self.upstream is None and any(step.needs_ticks for step in self.steps)
 
     @property
     def keyed_views(self) -> list[PlannedView]:

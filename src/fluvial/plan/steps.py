@@ -12,10 +12,12 @@ class Step(ABC):
     Attributes:
         operator: the class that executes it, as ``module:Class`` below `fluvial.stream_apps`. It is a name, so that
             planning loads no engine, and a worker only those that it runs.
+        needs_ticks: whether the time of an event topic must advance for it without events.
         followers: the steps that read its rows in the same partition.
     """
 
     operator: ClassVar[str]
+    needs_ticks: ClassVar[bool] = True
     followers: tuple["Step", ...] = field(default=(), kw_only=True)
 
     @property
@@ -45,3 +47,7 @@ class Step(ABC):
     def exclusive_names(self) -> tuple[str, ...]:
         """The names that its state would have if its owner were repartitioned differently. Such a state needs a rebuild."""
         return ()
+
+    def describe(self) -> dict[str, str]:
+        """Return a text for each part of its declaration. Checkpoints store these, so that a plan can name what has changed."""
+        return {}

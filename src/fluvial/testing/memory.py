@@ -24,9 +24,9 @@ from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetim
 from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
-from fluvial.stream_apps.encoding import EncodedColumns, TopicEncoders, encode_output
+from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
-from fluvial.stream_apps.operators.protocol import StageOutput
+from fluvial.stream_apps.operators.protocol import EncodedColumns, StageOutput
 from fluvial.stream_apps.pipelines.declare.lookups import VALID_FROM
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.lookups import find_lookup
@@ -503,8 +503,9 @@ class MemoryWorker:
                     table[key] = row
         for pipeline, columns in output.deleted:
             self._delete_rows(Correction(pipeline, {}, columns))
-        for changes in output.views:
-            self._views[changes.view.name].apply(changes)
+        for changes in output.changes:
+            for view_table in self._views.values():
+                view_table.apply(changes)
 
     def _delete_rows(self, correction: Correction) -> None:
         pipeline = correction.pipeline

@@ -3,20 +3,24 @@
 import math
 from typing import Any
 
-from fluvial.stream_apps.operators.protocol import ViewChanges
+from fluvial.stream_apps.operators.protocol import ResultChanges
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.results.records import ViewChanges
 
 
 class ViewTable:
     """Applies the changes of a view in the order in which they are computed."""
 
     def __init__(self, view: PlannedView) -> None:
+        self._name = view.name
         self._order = [*view.key, *filter(None, [view.time]), *(column.name for column in view.columns)]
         self._rows: dict[int, dict[str, Any]] = {}
 
-    def apply(self, changes: ViewChanges) -> None:
-        """Add and remove rows."""
+    def apply(self, changes: ResultChanges) -> None:
+        """Add and remove rows, if the changes are those of its view."""
+        if not isinstance(changes, ViewChanges) or changes.view.name != self._name:
+            return
         for row in changes.rows.to_pylist():
             row_id = row.pop(ID)
             if row.pop(SIGN) > 0:

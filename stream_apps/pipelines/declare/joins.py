@@ -9,7 +9,6 @@ from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.errors import PipelineError
 from fluvial.formats.parsing.arguments import CheckedArguments
 
-JOIN_SUFFIX = ".join"
 RIGHT_PREFIX = "right_"
 MATCHED = "matched"
 MATCHES = "matches"

@@ -20,8 +20,6 @@ from fluvial.stream_apps.pipelines.engine.regions import Regions, ranges
 
 Arrays = Mapping[str, NDArray[Any]]
 
-# The arrays that `upgrade_clocks` reads.
-RELEASED_CLOCKS = frozenset({"windows.st", "windows.ki", "windows.rhead"})
 
 _STATE = (
     "time need free arena_needed filtered oldest newest late duplicates aggregated closed_through ends resume unused rows "

@@ -4,6 +4,7 @@ from dataclasses import dataclass
 
 from fluvial.plan.steps import Step
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
+from fluvial.stream_apps.pipelines.plan.descriptions import describe_pipeline
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 
 
@@ -30,6 +31,9 @@ class WindowStep(Step):
     @property
     def exclusive_names(self) -> tuple[str, ...]:
         return (f"rekey:{self.pipeline.repartition_topic}",)
+
+    def describe(self) -> dict[str, str]:
+        return describe_pipeline(self.pipeline)
 
     @property
     def forwards(self) -> tuple[PlannedRekey, ...]:

@@ -10,14 +10,9 @@ from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import I64, Column, Mask, take
 from fluvial.plan.plans import TopicPlan
 from fluvial.storage.log.versions import version_of
-from fluvial.stream_apps.encoding import (
-    EncodedColumns,
-    EncodedRecords,
-    TopicEncoders,
-    encode_deletions,
-    encode_with_blanks,
-)
+from fluvial.stream_apps.encoding import TopicEncoders, encode_deletions, encode_with_blanks
 from fluvial.stream_apps.operators.batch import StageBatch, take_batch
+from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import request_records
 from fluvial.stream_apps.pipelines.operators.copy.repartition import copy_events, copy_previews, rows_as_events
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey

@@ -1,11 +1,10 @@
-"""A planned view, and the step that runs its nodes. Importing this loads neither DuckDB nor Arrow."""
+"""A planned view. Importing this loads neither DuckDB nor Arrow."""
 
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 
-from fluvial.plan.steps import Step
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.digests import digest_plan
 from fluvial.stream_apps.views.plan.duckdb_version import add_duckdb_version
@@ -147,25 +146,3 @@ class PlannedView:
         plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
         return add_duckdb_version(digest_plan(parts, self.types))
-
-
-@dataclass(frozen=True)
-class ViewStep(Step):
-    """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
-
-    operator = "views.operator:ViewOperator"
-    view: PlannedView
-    place: str
-
-    @property
-    def name(self) -> str:
-        return self.view.name
-
-    @property
-    def can_skip_records(self) -> bool:
-        # Shuffled records are differences. Without one of them, rows stay that follow from no input.
-        return self.place != SHUFFLE
-
-    @property
-    def output_topics(self) -> tuple[str, ...]:
-        return (self.view.result_topic, *([self.view.shuffle_topic] if SHUFFLE in self.view.topics else []))

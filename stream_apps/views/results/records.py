@@ -1,7 +1,8 @@
 """Turns the changes of a view into the upserts and deletions of its result topic."""
 
-from collections.abc import Iterator
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -11,7 +12,8 @@ from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.columns import longs, values_of
 from fluvial.formats.columnar.keys import record_keys
 from fluvial.formats.columnar.records import I64, Mask, Spans, take_columns
-from fluvial.stream_apps.operators.protocol import TopicColumns, ViewChanges
+from fluvial.stream_apps.encoding import as_deletions
+from fluvial.stream_apps.operators.protocol import EncodedColumns, EncodedRecords, ResultChanges, TopicColumns
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import ROW_ID, SHARD, ViewLayout
@@ -22,6 +24,32 @@ from fluvial.transport.dead_letters import ROW_TOO_LARGE, DeadLetter, report_lef
 MAX_RECORD_BYTES = 990_000
 # A deletion notes its empty lists as null, so it can be a little larger than its row.
 MAX_DELETION_BYTES = 999_000
+
+
+@dataclass(frozen=True, slots=True)
+class ViewChanges(ResultChanges):
+    """What one refresh has changed in a view, and the version of these changes.
+
+    ``rows`` is an Arrow table with the view's columns, an id and a sign. An id has at most one removal, and then one addition.
+    """
+
+    view: PlannedView
+    rows: Any
+    generation: int
+    partition: int
+    offset: int
+    # Kafka's timestamp of the record at that offset.
+    time_ms: int = 0
+
+    def encode(
+        self, encoders: Mapping[str, Encoder], source_topic: str, failures: list[DeadLetter]
+    ) -> Iterator[EncodedColumns | EncodedRecords]:
+        topic = self.view.result_topic
+        keys, values, is_deletion = encode_changes(self, encoders[topic], source_topic, failures)
+        if is_deletion.any():
+            yield as_deletions(topic, keys.take(is_deletion), values.take(is_deletion))
+        if not is_deletion.all():
+            yield EncodedColumns(topic, keys.take(~is_deletion), values.take(~is_deletion))
 
 
 def encode_changes(

@@ -16,7 +16,8 @@ from fluvial.plan.graph import Catalog
 from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
 from fluvial.transport.dead_letters import DeadLetterLimit
 from fluvial.formats.columnar.records import RecordColumns
-from fluvial.stream_apps.encoding import encode_output, EncodedColumns
+from fluvial.stream_apps.encoding import encode_output
+from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.cli.init import compile_code
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of, blocks_of

@@ -6,11 +6,11 @@ An audit compares it with the log and with the topics of late events and dead le
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
+from fluvial.declare.topics import JOIN_SUFFIX
 from fluvial.formats.columnar.records import EVERY_PARTITION
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic
-from fluvial.stream_apps.pipelines.declare.joins import JOIN_SUFFIX
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.groups import GroupProgress
 

@@ -21,9 +21,9 @@ from fluvial.stream_apps.pipelines.plan.fingerprints import (
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.steps import reader_of
 from fluvial.stream_apps.pipelines.rebuild.steps import writer_of
-from fluvial.stream_apps.views.plan.descriptions import describe_view
 from fluvial.stream_apps.views.plan.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import describe_view
 from fluvial.transport.deployment import Rebuild
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"

@@ -16,7 +16,7 @@ from fluvial.stream_apps.pipelines.engine.layout import NO_TIME
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.messages import requests_with_fields
 from fluvial.stream_apps.pipelines.operators.gate import OutputGate
-from fluvial.stream_apps.pipelines.operators.lookup.enrichment import LiveEnrichment, LookupChange
+from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS, LiveEnrichment, LookupChange
 from fluvial.stream_apps.pipelines.operators.windows.forgetting import KeyForgetting
 from fluvial.stream_apps.pipelines.operators.windows.late_events import late_events
 from fluvial.stream_apps.pipelines.operators.windows.previews import Previews
@@ -75,7 +75,7 @@ class WindowOperator(Operator):
             exported=merged,
             previews=self._previews,
         )
-        self.enrichment = LiveEnrichment(pipeline, context.lookups) if pipeline.join else None
+        self.enrichment = LiveEnrichment(pipeline, context.lookups or NO_LOOKUPS) if pipeline.join else None
         self.repairs = None
         if pipeline.is_repaired:
             self.repairs = WindowRepairs(

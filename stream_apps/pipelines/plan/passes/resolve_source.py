@@ -7,11 +7,11 @@ Output: draft.source is the planned pipeline "hours", and the pipeline has event
 from dataclasses import replace
 
 from fluvial.declare.defaults import is_default
-from fluvial.declare.topics import Topic
+from fluvial.declare.topics import JOIN_SUFFIX, Topic
 from fluvial.errors import PipelineError, SchemaError
 from fluvial.plan.checks import check_readable
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
-from fluvial.stream_apps.pipelines.declare.joins import JOIN_SUFFIX, Join
+from fluvial.stream_apps.pipelines.declare.joins import Join
 from fluvial.stream_apps.pipelines.declare.pipelines import Rekey
 from fluvial.stream_apps.pipelines.plan.join_schemas import joined_schema
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey

@@ -7,7 +7,7 @@ Output: steps on readings, on meters, and on fluvial.VIEW.shuffle
 from collections.abc import Iterator
 
 from fluvial.plan.drafts import Placement, Workload
-from fluvial.stream_apps.views.plan.planned import ViewStep
+from fluvial.stream_apps.views.plan.step import ViewStep
 
 
 def place_views(workload: Workload) -> Iterator[Placement]:

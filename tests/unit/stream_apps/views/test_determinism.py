@@ -6,7 +6,8 @@ from itertools import pairwise
 import pytest
 
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.encoding import EncodedColumns, encode_output
+from fluvial.stream_apps.encoding import encode_output
+from fluvial.stream_apps.operators.protocol import EncodedColumns
 from fluvial.testing.memory import PARTITIONS, Deployment, MemoryWorker
 from fluvial.transport.messages import columns_of
 from support.dataflows import declare, random_records, use_tiny_thresholds

@@ -77,7 +77,7 @@ class Sales:
     def refresh(self, now=None):
         request = Flush(FlushReason.END_OF_RUN) if now is None else Flush(FlushReason.TIMER, now)
         outputs = [self._process(mark.key, None, mark.headers) for mark in self.stage.flush(request).marks]
-        return {changes.view.name: changes.rows.to_pylist() for output in outputs for changes in output.views}
+        return {changes.view.name: changes.rows.to_pylist() for output in outputs for changes in output.changes}
 
     def send_history(self):
         self.send(range(0, 30, 2))

@@ -9,12 +9,11 @@ from fluvial.errors import PipelineError
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow import KeyTextError
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.operators.protocol import ViewChanges
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
 from fluvial.stream_apps.views.results.layout import EXACT, ViewLayout, carrier_type
-from fluvial.stream_apps.views.results.records import changes_to_records, encode_changes
+from fluvial.stream_apps.views.results.records import ViewChanges, changes_to_records, encode_changes
 from fluvial.stream_apps.views.results.rows import (
     cells_to_fields,
     fields_to_cells,

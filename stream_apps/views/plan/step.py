@@ -1,6 +1,10 @@
-"""Describes a view part by part. Checkpoints store this, so that `fluvial plan` can say what has changed since."""
+"""The step that runs the nodes of a view, and the description that its checkpoints store."""
+
+from dataclasses import dataclass
 
 from fluvial.plan.digests import DIGEST, SELECT_OF, digest_text
+from fluvial.plan.steps import Step
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
 
 
@@ -26,3 +30,29 @@ def describe_view(view: PlannedView) -> dict[str, str]:
         }
         parts |= {f"{option} of {name}": value for option, value in options.items() if value}
     return parts
+
+
+@dataclass(frozen=True)
+class ViewStep(Step):
+    """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
+
+    operator = "views.operator:ViewOperator"
+    needs_ticks = False
+    view: PlannedView
+    place: str
+
+    @property
+    def name(self) -> str:
+        return self.view.name
+
+    @property
+    def can_skip_records(self) -> bool:
+        # Shuffled records are differences. Without one of them, rows stay that follow from no input.
+        return self.place != SHUFFLE
+
+    @property
+    def output_topics(self) -> tuple[str, ...]:
+        return (self.view.result_topic, *([self.view.shuffle_topic] if SHUFFLE in self.view.topics else []))
+
+    def describe(self) -> dict[str, str]:
+        return describe_view(self.view)
