@@ -3,11 +3,10 @@
 from collections.abc import Mapping
 from functools import cache
 
-import duckdb
-
 from fluvial.formats.avro.sql_types import TIMESTAMPTZ
+from fluvial.formats.quoting import quote_name, quote_text
+from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.database import quote_name, quote_text
 
 
 def format_table(table: SqlTable) -> str:
@@ -48,6 +47,6 @@ def _format_value(value: str | Mapping[str, str]) -> str:
 
 @cache
 def _keywords() -> frozenset[str]:
-    with duckdb.connect() as database:
+    with connect_duckdb() as database:
         rows = database.sql("SELECT keyword_name FROM duckdb_keywords() WHERE keyword_category <> 'unreserved'")
         return frozenset(name for (name,) in rows.fetchall())

@@ -10,6 +10,7 @@ import pyarrow as pa
 import pytest
 from cassandra.metadata import protect_name
 
+from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.plan.graph import Catalog
 from fluvial.serving.api import formats
 from fluvial.serving.output.tabular import write
@@ -19,7 +20,7 @@ from fluvial.serving.sql.store import CassandraStore
 from fluvial.settings import Settings
 from fluvial.sinks.series_catalogue import rebuild_series
 from fluvial.storage.cassandra import connected
-from fluvial.stream_apps.views.plan.database import open_database, quote_name, quote_text
+from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.results.layout import ROW, ViewLayout, carrier_type
 from fluvial.stream_apps.views.results.rows import store_rows
 from support.servers import unique_keyspace

@@ -10,10 +10,10 @@ from typing import Any
 
 import pyarrow as pa
 
+from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.operations.audit.options import RowSelection
 from fluvial.stream_apps.views.audit.reference import Row, RowDifference, ViewReference, compare_rows, list_rows
 from fluvial.stream_apps.views.audit.results import ViewDifference
-from fluvial.stream_apps.views.plan.database import quote_name, quote_text
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.stream_apps.views.results.layout import carrier_type
 

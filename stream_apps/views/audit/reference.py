@@ -14,8 +14,8 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.avro.sql_types import IS_SNAPSHOT, IS_TRUNCATION, SOURCE_MS, SOURCE_POSITION, TOMBSTONE
+from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
-from fluvial.stream_apps.views.plan.database import quote_name
 from fluvial.stream_apps.views.plan.memory_meter import MAX_RESULT_BYTES, Limits, enforce_limits
 from fluvial.stream_apps.views.plan.metering import meter_query
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns

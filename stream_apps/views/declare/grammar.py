@@ -3,10 +3,11 @@
 import json
 import re
 from functools import cache
-from typing import Any
 
 import duckdb
 
+from fluvial.formats.quoting import quote_text
+from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.declare.definitions import Location
 from fluvial.stream_apps.views.declare.habits import QUERY_HABITS, TYPE_HABITS, find_habit
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
@@ -15,10 +16,7 @@ from fluvial.stream_apps.views.declare.tokens import Token, tokenize
 _DEEP_LIST = re.compile(r"(\[[\s\d]*\]\s*){100}")
 
 
-@cache
-def _database() -> Any:
-    switched_off = ("enable_external_access", "autoload_known_extensions", "autoinstall_known_extensions")
-    return duckdb.connect(config={"threads": 1, **dict.fromkeys(switched_off, False)})
+_database = cache(connect_duckdb)
 
 
 def read_text(token: Token) -> str:
@@ -52,9 +50,8 @@ def read_type(text: str, location: Location) -> str:
 
 def check_syntax(select: str, location: Location, subject: str) -> None:
     """Raise a `PipelineError` unless a text is one query. Its message begins with ``subject``."""
-    literal = select.replace("'", "''")
     with _database().cursor() as cursor:
-        serialized = cursor.execute(f"SELECT json_serialize_sql('{literal}')").fetchall()[0][0]
+        serialized = cursor.execute(f"SELECT json_serialize_sql({quote_text(select)})").fetchall()[0][0]
     try:
         parsed = json.loads(serialized)
     except RecursionError:

@@ -92,13 +92,13 @@ def open_history(topic: str, layout: ViewLayout, schemas: SchemaSource) -> Itera
     """
     import duckdb  # pipelines do without it
 
+    from fluvial.storage.duckdb_connections import connect_duckdb
+
     schema = view_schema(layout)
     schema["fields"] = [field for field in schema["fields"] if field["name"] in _FIELDS]
     with TemporaryDirectory(prefix="fluvial-erase-") as folder:
         try:
-            with duckdb.connect(
-                config={"memory_limit": MEMORY_LIMIT, "threads": 1, "temp_directory": folder}
-            ) as database:
+            with connect_duckdb(MEMORY_LIMIT, spill_folder=folder) as database:
                 yield ViewHistory(topic, Decoder(schema, schemas), database)
         except (duckdb.OutOfMemoryException, duckdb.IOException) as error:
             raise FluvialError(

@@ -9,13 +9,14 @@ from typing import Any, NoReturn
 import duckdb
 
 from fluvial.formats.parsing.duckdb_json import parse_duckdb_json
+from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.declare.habits import NAME_HABITS, QUERY_HABITS, match_habit
 from fluvial.stream_apps.views.declare.nesting import is_depth_error, refuse_nesting
 from fluvial.stream_apps.views.declare.options import find_column
 from fluvial.stream_apps.views.declare.tokens import tokenize
 from fluvial.stream_apps.views.plan.constants import check_constant_sizes, check_constants
-from fluvial.stream_apps.views.plan.database import open_database, quote_name, quote_text
+from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.literals import check_literals
 from fluvial.stream_apps.views.plan.refusals import explain_outside_state
 from fluvial.stream_apps.views.plan.syntax import PLANNING_BYTES, Tree

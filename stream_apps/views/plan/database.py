@@ -2,8 +2,7 @@
 
 from typing import Any
 
-import duckdb
-
+from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.plan.memory_meter import install_meter
 
 # These definitions are the meaning of hopping and session windows.
@@ -32,33 +31,8 @@ MACRO_PARAMETERS = {
 
 
 def open_database(memory_bytes: int, spill_folder: str = "") -> Any:
-    """Return a database in memory. It has one thread, so equal input gives equal sums of doubles and breaks ties equally."""
-    database = duckdb.connect(
-        config={
-            "threads": 1,
-            "memory_limit": f"{memory_bytes}B",
-            "temp_directory": spill_folder,
-            "python_enable_replacements": False,
-            "autoload_known_extensions": False,
-            "autoinstall_known_extensions": False,
-            "allow_persistent_secrets": False,
-            # DuckDB takes an Arrow stream for a tiny table, and would compare all pairs of rows in an ASOF join.
-            "asof_loop_join_threshold": 0,
-        }
-    )
-    database.execute(
-        f"""SET GLOBAL TimeZone = 'UTC'; SET GLOBAL Calendar = 'gregorian'; SET GLOBAL arrow_large_buffer_size = true;
-        {WINDOW_MACROS} SET enable_external_access = false; SET lock_configuration = true"""
-    ).fetchall()
+    """Return a database in memory, with one thread."""
+    setup = f"SET GLOBAL arrow_large_buffer_size = true; {WINDOW_MACROS}"
+    database = connect_duckdb(f"{memory_bytes}B", spill_folder=spill_folder, setup=setup)
     install_meter(database)
     return database
-
-
-def quote_name(name: str) -> str:
-    """Return a name as an identifier."""
-    return '"' + name.replace('"', '""') + '"'
-
-
-def quote_text(text: str) -> str:
-    """Return a text as a literal."""
-    return "'" + text.replace("'", "''") + "'"

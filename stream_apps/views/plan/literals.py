@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import duckdb
 
+from fluvial.formats.quoting import quote_text
 from fluvial.stream_apps.views.declare.definitions import View
-from fluvial.stream_apps.views.plan.database import quote_text
 from fluvial.stream_apps.views.plan.references import locate
 from fluvial.stream_apps.views.plan.syntax import Tree, fetch_value, walk
 

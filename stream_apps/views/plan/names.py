@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
-from fluvial.stream_apps.views.plan.database import quote_name, quote_text
+from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.stream_apps.views.plan.nodes import Node
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError, Obstacle
 from fluvial.stream_apps.views.plan.syntax import (

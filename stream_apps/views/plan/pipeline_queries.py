@@ -8,12 +8,12 @@ from collections.abc import Mapping
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Topic
+from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.stream_apps.pipelines.aggregates import Aggregate, Count, Max, Mean, Min, StdDev, Sum
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable
-from fluvial.stream_apps.views.plan.database import quote_name, quote_text
 from fluvial.stream_apps.views.plan.nodes import is_number
 
 _FUNCTIONS: Mapping[type, str] = {Sum: "sum", Mean: "avg", Min: "min", Max: "max", StdDev: "stddev_pop"}

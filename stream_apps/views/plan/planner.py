@@ -4,10 +4,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
+from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.alerts import plan_alert
 from fluvial.stream_apps.views.plan.builder import Builder
-from fluvial.stream_apps.views.plan.database import quote_name
 from fluvial.stream_apps.views.plan.distinct_counts import split_distinct_counts
 from fluvial.stream_apps.views.plan.folds import fold_totals
 from fluvial.stream_apps.views.plan.from_clause import tables_in

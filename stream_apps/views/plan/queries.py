@@ -6,9 +6,9 @@ from functools import cached_property, partial
 
 import duckdb
 
+from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.plan.aggregates import plan_aggregation
 from fluvial.stream_apps.views.plan.builder import Builder, exchange
-from fluvial.stream_apps.views.plan.database import quote_name
 from fluvial.stream_apps.views.plan.filters import split_condition
 from fluvial.stream_apps.views.plan.from_clause import plan_from, tables_in
 from fluvial.stream_apps.views.plan.names import Field, Relation

@@ -7,13 +7,13 @@ from typing import NoReturn
 
 from fluvial.declare.topics import SHIPPED_TOPICS
 from fluvial.formats.avro.schema import load_schema
+from fluvial.formats.quoting import quote_name
 from fluvial.plan.drafts import GraphDraft
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.declare.options import suggest_name
 from fluvial.stream_apps.views.plan.binding import bind_view
-from fluvial.stream_apps.views.plan.database import quote_name
 from fluvial.stream_apps.views.plan.pipeline_queries import find_obstacle, translate_pipeline
 from fluvial.stream_apps.views.plan.references import Reference, find_references
 from fluvial.stream_apps.views.plan.refusals import IMPORT_HINT

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
 
+from fluvial.formats.quoting import quote_name
 from fluvial.stream_apps.views.plan.builder import Builder
-from fluvial.stream_apps.views.plan.database import quote_name
 from fluvial.stream_apps.views.plan.names import Field, Relation
 from fluvial.stream_apps.views.plan.nodes import Map, Node
 from fluvial.stream_apps.views.plan.obstacles import NotDivisibleError, Obstacle

@@ -7,7 +7,8 @@ from typing import Any
 
 import duckdb
 
-from fluvial.stream_apps.views.plan.database import open_database, quote_text
+from fluvial.formats.quoting import quote_text
+from fluvial.stream_apps.views.plan.database import open_database
 
 Tree = dict[str, Any]
 

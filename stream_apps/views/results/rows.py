@@ -23,6 +23,8 @@ from fluvial.formats.columnar.arrow import KeyTextError, arrow_type
 from fluvial.formats.columnar.arrow_columns import column_to_arrow, spans_from_arrow, spans_to_arrow
 from fluvial.formats.columnar.columns import doubles, longs
 from fluvial.formats.columnar.records import I64, Column, DoubleLists, Spans, StringLists
+from fluvial.formats.quoting import quote_text
+from fluvial.storage.duckdb_connections import connect_duckdb
 from fluvial.stream_apps.views.results.layout import (
     ALL_EXACT,
     EXACT,
@@ -175,7 +177,7 @@ def _write_store_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
         values.append(f"c{number}::{carrier_type(types[name])}::{conversion.plain_type} AS {value}")
         cells.append(f"{conversion.to_cell.format(value)} AS cell{number}")
         if not conversion.is_exact:
-            member = f"{_quote(json.dumps(name) + ':')} || coalesce(to_json({value}::VARCHAR)::VARCHAR, 'null')"
+            member = f"{quote_text(json.dumps(name) + ':')} || coalesce(to_json({value}::VARCHAR)::VARCHAR, 'null')"
             approximation = conversion.from_cell.format(f"cell{number}")
             members.append(f"CASE WHEN {approximation} IS DISTINCT FROM {value} THEN {member} END")
     exact = f"'{{' || concat_ws(',', {', '.join(members)}) || '}}'"
@@ -199,8 +201,8 @@ def _write_restore_query(layout: ViewLayout, names: tuple[str, ...]) -> str:
         conversion = _find_conversion(layout, name)
         value = conversion.from_cell.format(f"c{number}")
         if not conversion.is_exact:
-            exact = f"exact[{_quote(name)}]::{conversion.plain_type}"
-            value = f"CASE WHEN map_contains(exact, {_quote(name)}) THEN {exact} ELSE {value} END"
+            exact = f"exact[{quote_text(name)}]::{conversion.plain_type}"
+            value = f"CASE WHEN map_contains(exact, {quote_text(name)}) THEN {exact} ELSE {value} END"
         values.append(f"({value})::{carrier_type(types[name])}")
     members = f"nullif(c{len(names)}, '{ALL_EXACT}')::JSON::MAP(VARCHAR, VARCHAR) AS exact"
     return f"FROM (FROM input SELECT *, {members}) SELECT {', '.join(values)}"
@@ -249,10 +251,6 @@ def print_values(values: Any) -> pa.Array:
     return _run("SELECT c0::VARCHAR FROM input", [values])[0].cast(pa.string()).combine_chunks()
 
 
-def _quote(text: str) -> str:
-    return "'" + text.replace("'", "''") + "'"
-
-
 def _run(query: str, columns: Sequence[Any]) -> list[pa.ChunkedArray]:
     """Return the result of a query over ``input``, whose columns are ``c0``, ``c1`` and so on."""
     if not hasattr(_threads, "cursor"):
@@ -266,10 +264,4 @@ def _run(query: str, columns: Sequence[Any]) -> list[pa.ChunkedArray]:
 
 @cache
 def _open_database() -> Any:
-    # The types in the queries can come from the comment of a table, so they must not reach files or the network.
-    database = duckdb.connect(config={"threads": 1, "enable_external_access": False})
-    database.execute(
-        """SET GLOBAL TimeZone = 'UTC'; SET GLOBAL Calendar = 'gregorian'; SET GLOBAL arrow_large_buffer_size = true;
-        SET lock_configuration = true"""
-    ).fetchall()
-    return database
+    return connect_duckdb(setup="SET GLOBAL arrow_large_buffer_size = true")

@@ -13,7 +13,6 @@ import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, Literal
 
 import duckdb
@@ -27,6 +26,7 @@ from fluvial.formats.columnar.records import I64, Mask, RecordColumns, Spans
 from fluvial.producers.external.conversion import EncodedEvents
 from fluvial.producers.external.copier import TRANSACTION_SECONDS
 from fluvial.producers.external.truncations import find_truncations
+from fluvial.storage.duckdb_connections import connect_duckdb
 
 MEMORY_LIMIT = "1GB"
 TRANSACTION_MS = int(1_000 * TRANSACTION_SECONDS)
@@ -188,9 +188,7 @@ def open_comparison() -> Iterator[CopyComparison]:
     """
     with (
         tempfile.TemporaryDirectory(prefix="fluvial-audit-") as folder,
-        duckdb.connect(
-            Path(folder) / "digests.duckdb", config={"memory_limit": MEMORY_LIMIT, "threads": 2}
-        ) as database,
+        connect_duckdb(MEMORY_LIMIT, threads=2, spill_folder=folder, file=f"{folder}/digests.duckdb") as database,
     ):
         try:
             yield CopyComparison(database)

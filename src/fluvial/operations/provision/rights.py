@@ -16,6 +16,7 @@ from confluent_kafka.admin import (
 
 from fluvial.declare.topics import Topic
 from fluvial.errors import ProvisioningError
+from fluvial.formats.quoting import quote_name
 from fluvial.operations.provision.tables import DDL_SECONDS, CqlSession
 from fluvial.operations.provision.topics import HANDLED_DEAD_LETTERS_TOPIC, topic_specs
 from fluvial.plan.graph import Catalog
@@ -281,11 +282,7 @@ def commands(rights: ServiceRights, role: str, brokers: str, keyspace: str) -> I
 
 def _statement(grant: CqlGrant, role: str, keyspace: str) -> str:
     on = f"KEYSPACE {keyspace}" if grant.table is None else f"TABLE {keyspace}.{protect_name(grant.table)}"
-    return f"GRANT {grant.permission} ON {on} TO {_quoted(role)}"
-
-
-def _quoted(role: str) -> str:
-    return '"' + role.replace('"', '""') + '"'
+    return f"GRANT {grant.permission} ON {on} TO {quote_name(role)}"
 
 
 def create_acls(admin: AdminClient, rights: Sequence[tuple[str, ServiceRights]]) -> int:
@@ -323,7 +320,7 @@ def grant_permissions(session: CqlSession, keyspace: str, rights: Sequence[tuple
     try:
         for role, r in rights:
             if r.grants:
-                session.execute(f"CREATE ROLE IF NOT EXISTS {_quoted(role)}", timeout=DDL_SECONDS)
+                session.execute(f"CREATE ROLE IF NOT EXISTS {quote_name(role)}", timeout=DDL_SECONDS)
             for grant in r.grants:
                 session.execute(_statement(grant, role, keyspace), timeout=DDL_SECONDS)
                 granted += 1

@@ -14,6 +14,7 @@ from cassandra.metadata import protect_value
 from cassandra.protocol import ConfigurationException
 
 from fluvial.errors import ProvisioningError
+from fluvial.formats.quoting import quote_text
 from fluvial.operations.provision import Finding, SettingDifference, compared_finding
 from fluvial.plan.results import TableSpec
 from fluvial.settings import CassandraSettings
@@ -191,11 +192,10 @@ def ensure_keyspace(session: CqlSession, cassandra: CassandraSettings) -> Findin
             raise ProvisioningError(
                 f"{name!r} is not a valid keyspace name", hint="use letters, digits and underscores"
             )
-        quoted = datacenter.replace("'", "''")
         # Neither names nor options can be bound; the name has been checked and the data centre is quoted.
         session.execute(
             f"CREATE KEYSPACE IF NOT EXISTS {name} WITH replication = "
-            f"{{'class': 'NetworkTopologyStrategy', '{quoted}': {cassandra.replication_factor}}}",
+            f"{{'class': 'NetworkTopologyStrategy', {quote_text(datacenter)}: {cassandra.replication_factor}}}",
             timeout=DDL_SECONDS,
         )
         return Finding("keyspace", name, "created")

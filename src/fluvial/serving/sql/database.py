@@ -14,6 +14,7 @@ from typing import Any, Self
 import pyarrow as pa
 
 from fluvial.diagnostics.progress import REPORT_SECONDS, ProgressStep, ReportProgress, no_report
+from fluvial.formats.quoting import quote_name
 from fluvial.plan.graph import Catalog
 from fluvial.serving.sql.demands import LOCAL_TIME_MACROS, Demand, find_demands
 from fluvial.serving.sql.errors import (
@@ -278,7 +279,7 @@ class _Reader:
         selects = {name: _select_rows(self._sources[name], f"{name} rows") for name in self._scans}
         names = {f"{name} rows" if select else name: name for name, select in selects.items()}
         views = "".join(
-            f"CREATE TEMPORARY VIEW {_quote(name)} AS {select};" for name, select in selects.items() if select
+            f"CREATE TEMPORARY VIEW {quote_name(name)} AS {select};" for name, select in selects.items() if select
         )
         schemas = {
             registered: pa.schema([*self._sources[name].schema, *self._sources[name].internal])
@@ -360,21 +361,17 @@ def _distinct_names(names: list[str]) -> list[str]:
 
 
 def _create_table(name: str, source: Source) -> str:
-    columns = (f"{_quote(f.name)} {source.sql_types.get(f.name) or sql_type(f.type)}" for f in source.schema)
-    return f"CREATE TABLE {_quote(name)} ({', '.join(columns)});"
+    columns = (f"{quote_name(f.name)} {source.sql_types.get(f.name) or sql_type(f.type)}" for f in source.schema)
+    return f"CREATE TABLE {quote_name(name)} ({', '.join(columns)});"
 
 
 def _select_rows(source: Source, registered: str) -> str | None:
     """Return the query that makes a table of the rows that are read for it; None if they need none."""
-    select = source.view and source.view.format(rows=_quote(registered))
+    select = source.view and source.view.format(rows=quote_name(registered))
     if not source.sql_types:
         return select
-    casts = ", ".join(f"{_quote(name)}::{kind} AS {_quote(name)}" for name, kind in source.sql_types.items())
-    return f"FROM {f'({select})' if select else _quote(registered)} SELECT * REPLACE ({casts})"
-
-
-def _quote(name: str) -> str:
-    return '"' + name.replace('"', '""') + '"'
+    casts = ", ".join(f"{quote_name(name)}::{kind} AS {quote_name(name)}" for name, kind in source.sql_types.items())
+    return f"FROM {f'({select})' if select else quote_name(registered)} SELECT * REPLACE ({casts})"
 
 
 def _rounded(number: float, rounding: Any) -> int:

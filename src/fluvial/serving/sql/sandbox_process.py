@@ -1,6 +1,6 @@
 """The program of a sandbox: DuckDB without access to files, network, extensions or settings. See `fluvial.serving.sql.sandbox`.
 
-It runs as a script and imports nothing of fluvial, so that it starts quickly. Messages are tuples that begin with their kind:
+It runs as a script and imports little of fluvial, so that it starts quickly. Messages are tuples that begin with their kind:
 
 | from the parent | answer |
 |---|---|
@@ -25,6 +25,9 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 import pyarrow.ipc
+
+from fluvial.formats.quoting import quote_name, quote_text
+from fluvial.storage.duckdb_connections import connect_duckdb
 
 BATCH_ROWS = 20_000
 # For the stack of a thread, and the memory that allocators reserve for it.
@@ -98,25 +101,9 @@ class RemoteTable:
 
 def open_database(memory_bytes: int, threads: int) -> Any:
     """Return a database in memory, of whose settings only the time zone can change."""
-    database = duckdb.connect(
-        config={
-            "threads": threads,
-            "memory_limit": f"{memory_bytes}B",
-            "temp_directory": "",
-            "python_enable_replacements": False,
-            "autoload_known_extensions": False,
-            "autoinstall_known_extensions": False,
-            "allow_persistent_secrets": False,
-            # DuckDB takes a `RemoteTable` for a tiny one, and would compare all pairs of rows in an ASOF join.
-            "asof_loop_join_threshold": 0,
-        }
-    )
-    database.execute(
-        f"""SET GLOBAL TimeZone = 'UTC'; SET GLOBAL Calendar = 'gregorian';
-        SET disabled_optimizers = '{",".join(DISABLED_OPTIMIZERS)}'; {FILL_GAPS};
-        SET enable_external_access = false; SET allowed_configs = ['TimeZone']; SET lock_configuration = true"""
-    )
-    return database
+    optimizers = quote_text(",".join(DISABLED_OPTIMIZERS))
+    setup = f"SET disabled_optimizers = {optimizers}; {FILL_GAPS}; SET allowed_configs = ['TimeZone']"
+    return connect_duckdb(f"{memory_bytes}B", threads=threads, setup=setup)
 
 
 def limit_process(memory_bytes: int, threads: int) -> None:
@@ -137,11 +124,6 @@ def exit_with_parent(parent_id: int) -> None:
     while os.getppid() == parent_id:
         time.sleep(1)
     os._exit(1)
-
-
-def quote(text: str, mark: str = "'") -> str:
-    """Return a literal or, with the other mark, an identifier."""
-    return mark + text.replace(mark, mark * 2) + mark
 
 
 def output_type(kind: str, types: str) -> str:
@@ -169,7 +151,7 @@ def run(parent: Parent, cursor: Any, statement: str, schemas: Mapping[str, bytes
             f"#{number}"
             + ("" if output_type(kind, types) == kind else f"::{output_type(kind, types)}")
             + " AS "
-            + quote(name, '"')
+            + quote_name(name)
             for number, (name, kind) in enumerate(zip(relation.columns, kinds, strict=True), 1)
         )
         relation = relation.project(", ".join(columns))
@@ -198,12 +180,12 @@ def serve(parent: Parent, database: Any) -> None:
             if kind == "parse":
                 cursor.close()
                 cursor = database.cursor()
-                call = f"json_serialize_sql({quote(statement)}, skip_null := true)"
+                call = f"json_serialize_sql({quote_text(statement)}, skip_null := true)"
                 parent.send("json", cursor.execute(f"SELECT {call}").fetchall()[0][0])
             elif kind == "plan":
                 zone, tables = arguments
-                set_zone = "" if zone == "UTC" else f"SET SESSION TimeZone = {quote(zone)};"
-                call = f"json_serialize_plan({quote(statement)}, optimize := true)"
+                set_zone = "" if zone == "UTC" else f"SET SESSION TimeZone = {quote_text(zone)};"
+                call = f"json_serialize_plan({quote_text(statement)}, optimize := true)"
                 parent.send("json", cursor.execute(f"{set_zone} BEGIN; {tables} SELECT {call}").fetchall()[0][0])
             else:
                 run(parent, cursor, statement, *arguments)

@@ -2,6 +2,8 @@
 
 from cassandra import metadata
 
+from fluvial.formats.quoting import quote_name
+
 # What the rows were computed from: see `fluvial.operations.stores`.
 MARKS_TABLE = "store_marks"
 
@@ -10,5 +12,5 @@ def protect_name(name: str) -> str:
     """Return a name as an identifier, in quotes if it needs them."""
     # The driver leaves these bare. A PIVOT on a boolean makes the first two.
     if name in ("true", "false") or name.endswith("\n"):
-        return '"' + name.replace('"', '""') + '"'
+        return quote_name(name)
     return str(metadata.protect_name(name))

@@ -12,6 +12,8 @@ from sqlglot.errors import ParseError
 from sqlglot.parsers.mysql import MySQLParser
 from sqlglot.tokenizer_core import TokenType
 
+from fluvial.formats.quoting import quote_text
+
 # The key in the ``meta`` of a selected expression that has its text.
 SOURCE_TEXT = "source_text"
 # The key in the ``meta`` of an expression in a form that only DuckDB has, which keeps its meaning.
@@ -107,7 +109,7 @@ def decode_hexadecimal(statement: str) -> str:
     def decode(match: re.Match[str]) -> str:
         with suppress(UnicodeDecodeError):
             if match[1] is not None:
-                return " '" + bytes.fromhex(match[1]).decode().replace("'", "''") + "'"
+                return " " + quote_text(bytes.fromhex(match[1]).decode())
         return match[0]
 
     return _HEXADECIMAL.sub(decode, statement)

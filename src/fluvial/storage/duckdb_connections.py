@@ -1,0 +1,38 @@
+"""Opens DuckDB. No database of fluvial can read files, use the network, load extensions or change its settings."""
+
+from typing import Any
+
+import duckdb
+
+
+def connect_duckdb(
+    memory_limit: str | None = None,
+    *,
+    threads: int = 1,
+    spill_folder: str = "",
+    file: str = ":memory:",
+    setup: str = "",
+) -> Any:
+    """Return a database in UTC. The statements of ``setup`` run before its settings are locked.
+
+    With one thread, equal input gives equal sums of doubles, and breaks ties equally.
+    """
+    database = duckdb.connect(
+        file,
+        config={
+            **({"memory_limit": memory_limit} if memory_limit else {}),
+            "threads": threads,
+            "temp_directory": spill_folder,
+            "python_enable_replacements": False,
+            "autoload_known_extensions": False,
+            "autoinstall_known_extensions": False,
+            "allow_persistent_secrets": False,
+            # DuckDB takes an Arrow stream for a tiny table, and would compare all pairs of rows in an ASOF join.
+            "asof_loop_join_threshold": 0,
+        },
+    )
+    database.execute(
+        f"""SET GLOBAL TimeZone = 'UTC'; SET GLOBAL Calendar = 'gregorian'; {setup};
+        SET enable_external_access = false; SET lock_configuration = true"""
+    ).fetchall()
+    return database
