@@ -1,0 +1,53 @@
+"""Settings: command-line flag > environment (FLUVIAL_KAFKA__BROKERS) > fluvial.toml > the local cluster's file > default.
+
+Unknown names are rejected in every source. Only the composition root (``fluvial.run`` and the command line) calls
+`load_settings`; everything else receives the section that it needs.
+"""
+
+from fluvial.settings.loading import (
+    CLUSTER_FILE,
+    DECLARATIONS_FILE,
+    ENV_PREFIX,
+    NOT_SETTINGS,
+    cluster_dir,
+    load_settings,
+    settings_from,
+)
+from fluvial.settings.masking import masked, secrets_of
+from fluvial.settings.servers import CassandraSettings, Consistency, KafkaSettings, RegistrySettings
+from fluvial.settings.services import (
+    AlertSettings,
+    ApiSettings,
+    GatewaySettings,
+    Settings,
+    SinkSettings,
+    SqlSettings,
+    TraceSettings,
+    WatchSettings,
+    WorkerSettings,
+)
+
+__all__ = [
+    "CLUSTER_FILE",
+    "DECLARATIONS_FILE",
+    "ENV_PREFIX",
+    "NOT_SETTINGS",
+    "AlertSettings",
+    "ApiSettings",
+    "CassandraSettings",
+    "Consistency",
+    "GatewaySettings",
+    "KafkaSettings",
+    "RegistrySettings",
+    "Settings",
+    "SinkSettings",
+    "SqlSettings",
+    "TraceSettings",
+    "WatchSettings",
+    "WorkerSettings",
+    "cluster_dir",
+    "load_settings",
+    "masked",
+    "secrets_of",
+    "settings_from",
+]
