@@ -27,7 +27,7 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.library.events import encode_table_rows
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.views.plan.results import derive_layout
+from fluvial.stream_apps.views.plan.planned import derive_layout
 from fluvial.transport.publisher import Publisher
 
 LIVE_SECONDS = 15

@@ -54,4 +54,9 @@ class ReleasedModuleImporter:
 
     def exec_module(self, module: ModuleType) -> None:
         assert module.__spec__ is not None
-        sys.modules[module.__name__] = importlib.import_module(module.__spec__.loader_state)
+        current_name = module.__spec__.loader_state
+        importlib.import_module(current_name)
+        # Also the loaded modules below it: importing `query.plan` afresh would replace the function `plan` in its package.
+        for name, loaded in sys.modules.copy().items():
+            if f"{name}.".startswith(f"{current_name}."):
+                sys.modules[module.__name__ + name.removeprefix(current_name)] = loaded

@@ -4,6 +4,7 @@ A pass completes a draft, and may rely on all passes before it. It never changes
 wrong rows, it raises a `PipelineError`, or a `SchemaError` if it does not match the Avro schemas.
 """
 
+from fluvial.plan.collect_tables import collect_tables
 from fluvial.plan.drafts import GraphDraft, PipelineDraft
 from fluvial.plan.resolve_topics import resolve_topics
 from fluvial.stream_apps.pipelines.plan.passes.bind_fields import bind_fields
@@ -22,7 +23,6 @@ from fluvial.stream_apps.pipelines.plan.passes.repartition import repartition
 from fluvial.stream_apps.pipelines.plan.passes.resolve_source import resolve_source
 from fluvial.stream_apps.pipelines.plan.passes.roll_up import roll_up
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.views.plan.passes.collect_tables import collect_tables
 from fluvial.stream_apps.views.plan.passes.derive_view_rows import derive_view_rows
 from fluvial.stream_apps.views.plan.passes.place_views import place_views
 from fluvial.stream_apps.views.plan.passes.plan_views import plan_views

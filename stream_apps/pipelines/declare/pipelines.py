@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn
 
 from fluvial.declare.defaults import DEFAULT_TRUE, NO_EFFECT_ON_STATE, DefaultInt, DefaultStr, DefaultTuple, is_default
 from fluvial.declare.durations import DAY_MS, MINUTE_MS, SECOND_MS, Duration, convert_durations
-from fluvial.declare.tables import DerivedTable, Table, derive_table, fit_table
+from fluvial.declare.tables import Table
 from fluvial.declare.topics import Names, Topic, field_names
 from fluvial.errors import PipelineError
 from fluvial.formats.parsing.arguments import CheckedArguments, as_tuple_of, invalid_argument, require_type
@@ -20,6 +20,7 @@ from fluvial.stream_apps.pipelines.aggregates.named import NamedAggregates, expa
 from fluvial.stream_apps.pipelines.declare.functions import FIELD_NAME, Computed, EventFunction
 from fluvial.stream_apps.pipelines.declare.joins import Join
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+from fluvial.stream_apps.pipelines.declare.tables import DerivedTable, derive_table, fit_table
 from fluvial.stream_apps.pipelines.declare.windows import Window
 
 # Identifies rekeyed records only by their origin: (upstream_partition, upstream_offset, upstream_index).

@@ -1,18 +1,25 @@
-"""A planned view. Importing this loads neither DuckDB nor Arrow."""
+"""A planned view, and the layout of its table. Importing this loads neither DuckDB nor Arrow."""
 
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
+from typing import Literal
 
+from fluvial.errors import PipelineError
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
 from fluvial.stream_apps.views.plan.digests import digest_plan
 from fluvial.stream_apps.views.plan.duckdb_version import add_duckdb_version
-from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Fold, Node, Recompute, Scan
-from fluvial.stream_apps.views.plan.results import derive_layout
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE, Exchange, Fold, Map, Node, Recompute, Scan
 from fluvial.stream_apps.views.plan.table_schemas import origin_columns
-from fluvial.stream_apps.views.results.layout import ViewLayout
+from fluvial.stream_apps.views.results.layout import RESERVED_PREFIX, ViewLayout
 
+# Readers ask for each shard of a time bucket, but scan a table without buckets.
+SHARDS_PER_BUCKET = 16
+SHARDS_PER_TABLE = 4096
+# So many parts of the greatest length fit into a partition key.
+MAX_KEY_COLUMNS = 60
+_HOURS_OR_LONGER = re.compile(r"(date_trunc|time_bucket)\([^,]*(hour|day|week|month|quarter|year)", re.IGNORECASE)
 SHUFFLE_SUFFIX = ".shuffle"
 # A record of that topic has changed rows for one `Exchange`. Its sender, offset and sequence tell a repeated record.
 SHUFFLE_SCHEMA = {
@@ -146,3 +153,42 @@ class PlannedView:
         plan = (self.nodes, edges, self.outputs, self.columns, self.key, self.time, tables, stored)
         parts: list[object] = [plan, self.declared.alert] if self.declared.alert else [plan]
         return add_duckdb_version(digest_plan(parts, self.types))
+
+
+def derive_layout(view: PlannedView) -> ViewLayout:
+    """Return the layout of a view.
+
+        SELECT meter, date_trunc('hour', event_time) AS hour, … GROUP BY ALL     → ((meter, month), hour, …)
+        SELECT country, count(*) FROM orders GROUP BY ALL                        → ((country), …)
+        SELECT amount FROM orders                                                → ((fluvial_shard), …)
+
+    Deployments have stored these layouts, so the choices must not change.
+
+    Raises:
+        PipelineError: a column has a reserved name.
+    """
+    for column in view.columns:
+        if column.name.lower().startswith(RESERVED_PREFIX):
+            raise PipelineError(
+                f"{view.declared.location}: view {view.name} has a column {column.name}, but names that begin with "
+                f"{RESERVED_PREFIX} are reserved",
+                hint="give it another name with AS",
+            )
+    columns = tuple((column.name, column.type) for column in view.columns)
+    key = view.key[:MAX_KEY_COLUMNS]
+    if view.time is None:
+        return ViewLayout(view.name, columns, key, None, None, 0 if key else SHARDS_PER_TABLE)
+    outputs = dict(zip(dict(columns), view.outputs, strict=True))
+    traits = view.nodes[-1].traits
+    has_one_row_per_time = traits.is_unique and set(traits.key) <= {outputs[name] for name in (*key, view.time)}
+    is_monthly = has_one_row_per_time and _is_coarse(view, outputs[view.time])
+    bucket: Literal["day", "month"] = "month" if is_monthly else "day"
+    return ViewLayout(
+        view.name, columns, key, view.time, bucket, 0 if key or has_one_row_per_time else SHARDS_PER_BUCKET
+    )
+
+
+def _is_coarse(view: PlannedView, column: str) -> bool:
+    """Return whether the times in a column of the nodes are known to be at least an hour apart."""
+    expressions = (node.computed.get(column, "") for node in view.nodes if isinstance(node, Map))
+    return view.types[column] == "DATE" or any(map(_HOURS_OR_LONGER.match, expressions))

@@ -9,18 +9,15 @@ from fluvial.declare.topics import SHIPPED_TOPICS
 from fluvial.formats.avro.schema import load_schema
 from fluvial.formats.quoting import quote_name
 from fluvial.plan.drafts import GraphDraft
-from fluvial.stream_apps.pipelines.declare.lookups import Lookup
-from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
+from fluvial.stream_apps.bridge import find_obstacle, refuse_lookup, translate_pipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable, View
 from fluvial.stream_apps.views.declare.options import suggest_name
 from fluvial.stream_apps.views.plan.binding import bind_view
-from fluvial.stream_apps.views.plan.pipeline_queries import find_obstacle, translate_pipeline
 from fluvial.stream_apps.views.plan.references import Reference, find_references
 from fluvial.stream_apps.views.plan.refusals import IMPORT_HINT
 from fluvial.stream_apps.views.plan.topic_tables import sql_name, topic_table
 
 _FILE = re.compile(r"/|\.(csv|tsv|parquet|\w*json\w*|gz|xlsx|\w*db)$")
-_LOOKUP_TYPES = {"string": "VARCHAR", "long": "BIGINT", "double": "DOUBLE", "boolean": "BOOLEAN"}
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,9 +83,9 @@ class ViewResolver:
         if name in self._declared:
             return self._declared[name]
         if name in self._pipelines:
-            return self._include_pipeline(self._pipelines[name], reference)
+            return self._include_pipeline(name, reference)
         if name in self._lookups:
-            _refuse_lookup(self._lookups[name], reference)
+            refuse_lookup(self._lookups[name], reference)
         topics = [topic for topic in self._topics if self._table_name(topic).lower() == sql_name(name)]
         if not topics:
             self._refuse_unknown(reference)
@@ -116,7 +113,8 @@ class ViewResolver:
         graph.tables[name] = topic_table(name, graph.event_topics[topic], graph.schemas[topic])
         return graph.tables[name]
 
-    def _include_pipeline(self, pipeline: PlannedPipeline, reference: Reference) -> View:
+    def _include_pipeline(self, name: str, reference: Reference) -> View:
+        pipeline = self._pipelines[name]
         graph = self._graph
         declared = graph.declared[pipeline.result_topic]
         topic = graph.kafka.topic(declared.source)
@@ -140,14 +138,3 @@ class ViewResolver:
             reference.location.refuse(f"a view cannot read the file {reference.name}", IMPORT_HINT)
         names = [*(one.name for one in self._declared.values()), *map(self._table_name, self._topics), *self._pipelines]
         reference.location.refuse(f"no table or view {reference.name} is declared", suggest_name(reference.name, names))
-
-
-def _refuse_lookup(lookup: Lookup, reference: Reference) -> NoReturn:
-    # Its topic is compacted, so the marks at which a view is refreshed would not stay in it.
-    fields = {lookup.key: lookup.key_type, **lookup.fields}
-    columns = ", ".join(f"{name} {_LOOKUP_TYPES[kind]}" for name, kind in fields.items())
-    reference.location.refuse(
-        f"a view cannot read lookup {lookup.name}",
-        f"import its versions into CREATE TABLE {lookup.name}_versions ({columns}, valid_from TIMESTAMPTZ, "
-        f"PRIMARY KEY ({lookup.key}, valid_from)), and read that with ASOF LEFT JOIN",
-    )

@@ -11,55 +11,72 @@ from pathlib import Path
 import pytest
 
 import fluvial
+from fluvial._released import find_current_name
 
 # From the top. What all may use is last; its parts may import one another, without cycles.
 LAYERS = (
     {"cli", "testing"},
     {"library"},
     {"run"},
-    {"correct.rebuild"},
-    {"monitoring"},
-    {"api", "verify.audit", "correct.erase"},
-    {"sql"},
-    {"alerts", "dead_letters", "correct.replay"},
-    {"lookups", "provision", "verify.stores"},
-    {"verify.oracle", "verify.view_reference", "producers", "sinks", "stream_apps"},
-    {"engine", "log"},
-    {"archive", "plan"},
+    {"operations.rebuild"},
+    {"operations.monitoring"},
+    {"serving.api", "operations.audit", "operations.erase"},
+    {"serving.sql"},
+    {"serving.alerts", "operations.dead_letters", "stream_apps.pipelines.replay"},
+    {"stream_apps.pipelines.lookups", "operations.provision", "operations.stores"},
+    {"stream_apps.pipelines.oracle", "stream_apps.views.audit.reference", "producers", "sinks", "stream_apps"},
+    {"stream_apps.pipelines.engine", "storage.log"},
+    {"storage.archive", "plan"},
     {"declare"},
-    {"aggregates", "avro", "schemas"},
-    {"query", "transport"},
-    {"cassandra", "client", "cluster", "output", "page", "web"},
-    {"columnar", "compiling", "diagnostics", "errors", "packages", "parsing", "paths", "settings", "tls"},
+    {"stream_apps.pipelines.aggregates", "formats.avro", "schemas"},
+    {"serving.query", "transport"},
+    {"storage.cassandra", "client", "operations.cluster", "serving.output", "serving.page", "serving.web"},
+    {"formats", "compiling", "diagnostics", "errors", "operations.packages", "paths", "settings", "storage", "tls"},
 )
-# Packages that only group others, each of which has a layer of its own.
-GROUPS = ("correct", "verify")
+VIEWS = "stream_apps.views"
+PIPELINES = "stream_apps.pipelines"
+# Modules that belong to a part outside of their folder: an engine's share of a job, and plain data that lower layers use.
+MEMBERS = {
+    "operations.rebuild": (f"{VIEWS}.rebuild", f"{PIPELINES}.rebuild"),
+    "operations.audit": (f"{VIEWS}.audit", f"{PIPELINES}.audit"),
+    "operations.erase": (f"{VIEWS}.erase", f"{PIPELINES}.erasure"),
+    "serving.sql": (f"{VIEWS}.read.sql",),
+    "serving.alerts": (f"{PIPELINES}.alerts",),
+    "stream_apps": (f"{VIEWS}.erase.state", f"{VIEWS}.results.records"),
+    "plan": (f"{VIEWS}.plan", f"{PIPELINES}.plan", "stream_apps.bridge"),
+    "declare": (f"{VIEWS}.declare", f"{PIPELINES}.declare"),
+    "serving.query": (f"{VIEWS}.read",),
+    "formats": (
+        f"{VIEWS}.results",
+        "declare.durations",
+        "operations.audit.options",
+        "storage.log.versions",
+        "stream_apps.checkpoints.snapshots",
+        "stream_apps.operators.batch",
+        "stream_apps.operators.flush",
+    ),
+}
+PARTS = {name: name for names in LAYERS for name in names}
+PARTS |= {member: name for name, members in MEMBERS.items() for member in members}
+# These run the operators of both engines through the protocol.
+NEUTRAL = ("checkpoints", "encoding", "hand_over", "left_out", "operators", "rebuilds", "stage", "tasks", "worker")
 FOLDERS = ("producers", "stream_apps", "sinks", "schemas")
 # The oracle shares nothing with the engine but the declarations; the standard library comes on top.
 DATA = {
-    f"fluvial.declare.{name}"
-    for name in (
-        "alert_rules",
-        "calendars",
-        "defaults",
-        "durations",
-        "external",
-        "functions",
-        "joins",
-        "lookups",
-        "pipelines",
-        "tables",
-        "topics",
-        "views",
-        "windows",
-    )
-} | {"fluvial.stream_apps.pipelines.plan.planned"}
+    *(f"fluvial.declare.{name}" for name in ("calendars", "defaults", "durations", "external", "tables", "topics")),
+    *(
+        f"fluvial.{PIPELINES}.declare.{name}"
+        for name in ("alert_rules", "functions", "joins", "lookups", "pipelines", "tables", "windows")
+    ),
+    f"fluvial.{PIPELINES}.plan.planned",
+    "fluvial.operations.audit.options",
+}
 ORACLE = {"fluvial.stream_apps.pipelines.aggregates", "fluvial.stream_apps.pipelines.oracle", *DATA}
 ORACLE_LIBRARIES = {"fastavro", "confluent_kafka", "cassandra", "numpy"}
 # `fluvial.stream_apps` imports the worker's app only when Faust's command line looks for it.
 FAUST = ("fluvial.stream_apps", "fluvial.run.worker")
 # The oracle has its own reader on purpose; the other two create topics, users and permissions.
-KAFKA_CLIENT_PACKAGES = {"transport", "verify.oracle", "provision", "cluster"}
+KAFKA_CLIENT_PACKAGES = {"transport", f"{PIPELINES}.oracle", "operations.provision", "operations.cluster"}
 
 
 @cache
@@ -76,11 +93,13 @@ def modules() -> dict[str, Path]:
 
 
 @cache
-def imports(path: Path, *, when_imported: bool = False) -> set[str]:
+def imports(path: Path, *, when_imported: bool = False, with_types: bool = True) -> set[str]:
     """Return the modules and names that a file imports, on request only those that it needs to be imported itself."""
     found: set[str] = set()
     package = "fluvial" if path.parent.name == "fluvial" else f"fluvial.{path.parent.name}"  # for relative imports
     tree = ast.parse(path.read_text())
+    if not with_types:
+        tree.body = [node for node in tree.body if getattr(getattr(node, "test", None), "id", "") != "TYPE_CHECKING"]
     for node in tree.body if when_imported else ast.walk(tree):
         if isinstance(node, ast.Import):
             found |= {a.name for a in node.names}
@@ -91,9 +110,14 @@ def imports(path: Path, *, when_imported: bool = False) -> set[str]:
     return found
 
 
+def is_inside(module: str, package: str) -> bool:
+    return f"{module}.".startswith(f"fluvial.{package}.")
+
+
+@cache
 def part(module: str) -> str:
-    names = module.split(".")[1:]
-    return ".".join(names[:2] if names and names[0] in GROUPS else names[:1])
+    packages = [package for package in PARTS if is_inside(module, package)]
+    return PARTS[max(packages, key=len)] if packages else module.partition(".")[2]
 
 
 def layer(name: str) -> int:
@@ -117,8 +141,9 @@ def test_modules_import_lower_layers_only() -> None:
 
 @pytest.mark.slow
 def test_no_imports_form_a_cycle() -> None:
+    """Also those inside of functions."""
     found = modules()
-    graph = {module: imports(path, when_imported=True) & found.keys() - {module} for module, path in found.items()}
+    graph = {module: imports(path, with_types=False) & found.keys() - {module} for module, path in found.items()}
     assert len(list(TopologicalSorter(graph).static_order())) == len(found)
 
 
@@ -126,6 +151,43 @@ def test_no_imports_form_a_cycle() -> None:
 def test_no_module_is_imported_by_the_name_of_its_top_folder() -> None:
     for path in modules().values():
         assert not {m for m in imports(path) if m.split(".")[0] in FOLDERS}, path
+
+
+def find_imports(importer: str, imported: str, *, with_types: bool = True) -> list[tuple[str, str]]:
+    importers = {module: path for module, path in modules().items() if is_inside(module, importer)}
+    assert importers
+    return [
+        (module, other)
+        for module, path in importers.items()
+        for other in imports(path, with_types=with_types) & modules().keys()
+        if is_inside(other, imported)
+    ]
+
+
+def test_the_engines_only_meet_in_the_bridge() -> None:
+    assert find_imports(VIEWS, PIPELINES) == []
+    assert find_imports(PIPELINES, VIEWS) == []
+    assert [module for module, _ in find_imports("stream_apps", "stream_apps.bridge")] == [
+        f"fluvial.{VIEWS}.plan.resolving"
+    ]
+
+
+@pytest.mark.parametrize("name", NEUTRAL)
+def test_worker_and_stage_import_no_engine(name) -> None:
+    assert find_imports(f"stream_apps.{name}", VIEWS) == []
+    assert find_imports(f"stream_apps.{name}", PIPELINES, with_types=False) == []
+
+
+def test_the_package_uses_no_released_path() -> None:
+    assert [name for path in modules().values() for name in imports(path) if find_current_name(name)] == []
+
+
+@pytest.mark.parametrize(
+    ("code", "owner"),
+    [("duckdb.connect(", "storage.duckdb_connections"), (""".replace("'", "''")""", "formats.quoting")],
+)
+def test_duckdb_is_opened_and_texts_are_quoted_in_one_place(code, owner) -> None:
+    assert [module for module, path in modules().items() if code in path.read_text()] == [f"fluvial.{owner}"]
 
 
 def test_few_packages_import_a_client_of_kafka() -> None:
@@ -143,17 +205,22 @@ def test_repair_does_not_depend_on_replay() -> None:
         dependencies |= pending
         pending = {name for module in pending for name in imports(modules()[module]) & modules().keys()} - dependencies
     assert "fluvial.storage.log.sources" in dependencies
-    assert [module for module in dependencies if part(module) == "correct.replay"] == []
+    assert [module for module in dependencies if part(module) == f"{PIPELINES}.replay"] == []
 
 
 def test_the_oracle_shares_no_code_with_the_engine() -> None:
-    paths = sorted((Path(fluvial.__file__).parent / "verify" / "oracle").glob("*.py"))
+    paths = sorted((Path(fluvial.__file__).parent / "stream_apps" / "pipelines" / "oracle").glob("*.py"))
     assert len(paths) > 5
     for path in paths:
         for module in imports(path):
             top = module.split(".")[0]
             ours = module == "fluvial" or any(f"{module}.".startswith(f"{m}.") for m in ORACLE)
-            known = ours or module == "fluvial.declare" or top in sys.stdlib_module_names or top in ORACLE_LIBRARIES
+            known = (
+                ours
+                or module == f"fluvial.{PIPELINES}.declare"
+                or top in sys.stdlib_module_names
+                or top in ORACLE_LIBRARIES
+            )
             assert known, f"{path.name} imports {module}"
 
 
@@ -161,7 +228,7 @@ def test_the_declarations_that_the_oracle_reads_are_data_only() -> None:
     found = modules()
     for module in DATA:
         imported = imports(found[module], when_imported=True) & found.keys()
-        assert {name for name in imported if part(name) != "aggregates"} <= {
+        assert {name for name in imported if part(name) != f"{PIPELINES}.aggregates"} <= {
             "fluvial.formats.parsing.arguments",
             "fluvial.errors",
             *DATA,

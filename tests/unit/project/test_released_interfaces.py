@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 import typer
 
+from fluvial._released import CURRENT_MODULES
 from fluvial.cli import build_app
 from fluvial.diagnostics.metrics import ALL
 from fluvial.serving.api.app import document
@@ -91,3 +92,22 @@ def test_released_schemas_keep_their_fields_and_migrations_are_unchanged(release
         assert set(fields) <= {f["name"] for f in schema.get("fields", [])}, name
     for name, digest in released["migrations"].items():
         assert hashlib.sha256((files / name).read_bytes()).hexdigest() == digest, name
+
+
+@pytest.mark.parametrize(
+    ("released_name", "name"), [*CURRENT_MODULES.items(), ("fluvial.sql.zones", "fluvial.serving.sql.zones")]
+)
+def test_released_path_gives_the_current_module(released_name, name):
+    module = importlib.import_module(released_name)
+    assert module is importlib.import_module(name)
+    assert module.__spec__.name == name
+
+
+def test_missing_module_below_a_released_path_is_reported_by_that_name():
+    with pytest.raises(ModuleNotFoundError, match=r"'fluvial\.query\.missing'"):
+        importlib.import_module("fluvial.query.missing")
+
+
+def test_released_path_of_a_module_does_not_hide_the_function_of_its_name():
+    importlib.import_module("fluvial.query.plan")
+    assert inspect.isfunction(importlib.import_module("fluvial.query").plan)

@@ -1,21 +1,25 @@
-"""The query of a pipeline, for views that read its table.
+"""The bridge between the engines: the query of a pipeline, for views that read its table.
 
 Such a view includes the pipeline, as it includes other views. The result topic would not do as its input: it has no record for
 the rows that a rebuild removes, and its other consumers do not expect the marks of a view.
 """
 
 from collections.abc import Mapping
+from typing import NoReturn
 
 from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import Topic
 from fluvial.formats.quoting import quote_name, quote_text
 from fluvial.stream_apps.pipelines.aggregates import Aggregate, Count, Max, Mean, Min, StdDev, Sum
+from fluvial.stream_apps.pipelines.declare.lookups import Lookup
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.declare.windows import Calendar, Hopping, Session, Tumbling
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import is_number
+from fluvial.stream_apps.views.plan.references import Reference
 
+_LOOKUP_TYPES = {"string": "VARCHAR", "long": "BIGINT", "double": "DOUBLE", "boolean": "BOOLEAN"}
 _FUNCTIONS: Mapping[type, str] = {Sum: "sum", Mean: "avg", Min: "min", Max: "max", StdDev: "stddev_pop"}
 
 
@@ -92,3 +96,15 @@ def _translate_window(pipeline: PlannedPipeline, table: SqlTable) -> tuple[str, 
         return f"hop({events}, {time}, {length}, to_milliseconds({window.hop_ms}))", "window_start", "window_end"
     key = ", ".join(map(quote_name, pipeline.key)) or "true"
     return f"session({events}, ({key}), {time}, {length})", "window_start", "window_end"
+
+
+def refuse_lookup(lookup: Lookup, reference: Reference) -> NoReturn:
+    """Tell the author of a view how to read the versions of a lookup instead."""
+    # Its topic is compacted, so the marks at which a view is refreshed would not stay in it.
+    fields = {lookup.key: lookup.key_type, **lookup.fields}
+    columns = ", ".join(f"{name} {_LOOKUP_TYPES[kind]}" for name, kind in fields.items())
+    reference.location.refuse(
+        f"a view cannot read lookup {lookup.name}",
+        f"import its versions into CREATE TABLE {lookup.name}_versions ({columns}, valid_from TIMESTAMPTZ, "
+        f"PRIMARY KEY ({lookup.key}, valid_from)), and read that with ASOF LEFT JOIN",
+    )
