@@ -71,7 +71,3 @@ class Table(metaclass=CheckedArguments):
     def clustering_columns(self, time: str = "window_start") -> tuple[str, ...]:
         """Return all clustering columns; ``time`` is the column with the time of a row."""
         return self.clustering if self.bucket is None else (time, *self.clustering)
-
-
-# In the comment of a table: columns such as p95 and max do not describe the same values, so R45 does not apply.
-OWN_NAMES = "Quantiles are not limited by other columns."

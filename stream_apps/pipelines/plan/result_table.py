@@ -3,10 +3,10 @@
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fluvial.declare.tables import OWN_NAMES
 from fluvial.errors import ProvisioningError
 from fluvial.formats.columnar.records import I64, EventColumns, Longs
 from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.formats.table_comments import OWN_NAMES
 from fluvial.plan.results import ResultTable, TableSpec
 from fluvial.stream_apps.pipelines.plan.lineage import event_topics_of, lineage
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline

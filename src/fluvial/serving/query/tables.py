@@ -14,8 +14,8 @@ import pyarrow as pa
 from cassandra import ReadFailure
 from cassandra.metadata import Murmur3Token
 
-from fluvial.declare.tables import OWN_NAMES
 from fluvial.formats.columnar.arrow import UTC_MS, key_value
+from fluvial.formats.table_comments import OWN_NAMES
 from fluvial.serving.query.key_ranges import KeyRange
 from fluvial.serving.query.plan import NoAnswerError, QueryError, QueryTable, TimeRange, key_text, parse_key
 from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader, list_partitions
