@@ -177,7 +177,7 @@ class Dataflow:
 
     def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:
         """Name the oversized rows of the table by their keys, which a node lacks if the query does not read them."""
-        row_ids = {failure.table_row_id for failure in failures} - {None}
+        row_ids = {failure.table_row_id for failure in failures if failure.table_row_id is not None}
         if not row_ids or self._table is None or self._view.fold_of(self._place):
             return failures
         declared = self._table.declared
