@@ -7,10 +7,10 @@ import pytest
 
 from fluvial.operations.audit.ledger import read_ledger
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.stream_apps.shipped import SITE_DAY
 from support.commands import Commands, environment
 from support.deployment import BASE, MINUTE, configured, declare, deployment, reading_record
+from support.oracle_tables import read_table
 
 pytestmark = [pytest.mark.integration, pytest.mark.filterwarnings("ignore::DeprecationWarning")]
 

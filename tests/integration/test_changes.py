@@ -20,11 +20,11 @@ from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
 from support.commands import CommandOutput, Commands, environment
 from support.deployment import MINUTE, READING, configured, separate_deployment
+from support.oracle_tables import read_table
 from support.sql import differences, query
 from support.waiting import until
 

@@ -15,13 +15,13 @@ from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
-from fluvial.stream_apps.pipelines.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.stream_apps.pipelines.oracle.from_kafka import registry
+from fluvial.stream_apps.pipelines.oracle.comparison import as_table, identity
 from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Row, run
 from fluvial.transport.groups import GroupProgress
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
-from support.kafka_oracle import partitions_of, read_partition
+from support.kafka_oracle import partitions_of, read_partition, registry
+from support.oracle_tables import compare, read_table
 from support.programs import FLUVIAL
 from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
 from support.waiting import until

@@ -15,7 +15,6 @@ from fluvial.operations.provision.topics import delete_topics
 from fluvial.producers.external.names import copier_id, position_topic
 from fluvial.producers.external.positions import read_position
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.messages import write_records
 from fluvial.transport.transactions import TransactionalPublisher
@@ -23,6 +22,7 @@ from support.commands import CommandOutput, Commands, environment
 from support.deployment import configured, separate_deployment
 from support.external import NOON_MS, schema_with
 from support.messages import read_to_end
+from support.oracle_tables import read_table
 from support.other_systems import SourceTopic, source_topic
 from support.waiting import until
 

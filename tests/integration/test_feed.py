@@ -17,9 +17,10 @@ from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.operations.provision.deployment import provision
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
+from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages
 from support.commands import Commands, environment
 from support.feed_servers import FeedFault, jetstream_server, recorded_commits
+from support.kafka_oracle import reader_schema, registry
 from support.transport import ends
 from support.waiting import until
 

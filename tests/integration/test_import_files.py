@@ -24,12 +24,12 @@ from fluvial.producers.files.conflicts import MergedSeriesError
 from fluvial.producers.files.import_plan import ImportRequest
 from fluvial.run.importing import ImportSummary, import_files, import_plan
 from fluvial.settings import GatewaySettings, KafkaSettings, RegistrySettings, Settings
-from fluvial.stream_apps.pipelines.oracle.from_kafka import registry as schemas_by_id
 from fluvial.stream_apps.pipelines.oracle.oracle import Record, run
 from fluvial.stream_apps.shipped import AUTHOR_SESSIONS, SENSOR_HOUR, SENSOR_MINUTE
 from fluvial.transport.partitioner import partition_for
 from support.importing import DATA, EDITS, MICROCLIMATE, POST, READING, UPLINKS, open_source
 from support.kafka_oracle import partitions_of, read_partition
+from support.kafka_oracle import registry as schemas_by_id
 from support.real_data import MICROCLIMATE_MEASURES, lorawan_frames, microclimate, wikipedia_edits
 from support.transport import fresh_topic
 

@@ -20,11 +20,11 @@ from fluvial.run.together import run_until_caught_up
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.commands import Commands, environment
 from support.deployment import configured, separate_deployment
+from support.oracle_tables import read_table
 from support.waiting import until
 
 pytestmark = pytest.mark.integration

@@ -20,8 +20,7 @@ from fluvial.stream_apps.checkpoints.store import CheckpointFollower
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
 from fluvial.stream_apps.pipelines.operators.windows.repair.recompute import NEVER_IDLE_MS, NEVER_LATE_MS
-from fluvial.stream_apps.pipelines.oracle.comparison import identity, read_table
-from fluvial.stream_apps.pipelines.oracle.from_kafka import registry
+from fluvial.stream_apps.pipelines.oracle.comparison import identity
 from fluvial.stream_apps.pipelines.oracle.oracle import Row
 from fluvial.stream_apps.pipelines.replay import forgetting, groups
 from fluvial.stream_apps.pipelines.replay.plan import ReplayRequest
@@ -30,7 +29,8 @@ from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.commands import Commands, environment
 from support.deployment import configured
-from support.kafka_oracle import run_oracle
+from support.kafka_oracle import registry, run_oracle
+from support.oracle_tables import read_table
 from support.servers import drop_keyspace, unique_keyspace
 from support.waiting import until
 

@@ -15,10 +15,10 @@ from fluvial.producers.simulation import SimulationProgress, SimulationRequest, 
 from fluvial.producers.ticks import Ticker
 from fluvial.run.simulation import simulate
 from fluvial.settings import KafkaSettings, RegistrySettings, Settings
-from fluvial.stream_apps.pipelines.oracle.from_kafka import registry as schemas_by_id
 from fluvial.stream_apps.shipped import DECLARATION
 from fluvial.transport.publisher import Publisher
 from support.kafka_oracle import read_partition
+from support.kafka_oracle import registry as schemas_by_id
 from support.transport import ends, fresh_topic
 
 pytestmark = pytest.mark.integration

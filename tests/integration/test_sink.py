@@ -20,10 +20,10 @@ from fluvial.settings import CassandraSettings, KafkaSettings, SinkSettings
 from fluvial.sinks.app import Sink, SinkTopic
 from fluvial.sinks.tables import prepare_insert, readings_target, result_target
 from fluvial.storage.cassandra import close, connect, connected
-from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.stream_apps.shipped import HASHTAG_MINUTE, NETWORK_MINUTE, SENSOR_MINUTE, TRENDING_HOUR
 from fluvial.transport.connection import librdkafka_config
 from fluvial.transport.publisher import Publisher
+from support.oracle_tables import read_table
 from support.running_sink import (
     MINUTE_MS,
     Row,

@@ -18,11 +18,11 @@ from fluvial.formats.parsing.timestamps import iso_from_ms
 from fluvial.producers.ticks import keyed_tick, partition_tick
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.connection import librdkafka_config
 from support.commands import Commands, environment
 from support.deployment import MINUTE, READING, configured
+from support.oracle_tables import read_table
 from support.servers import drop_keyspace, unique_keyspace
 from support.sql import differences, query, table_sql
 

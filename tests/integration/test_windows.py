@@ -19,12 +19,12 @@ from fluvial.serving.api.reader import CassandraReader
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 from fluvial.stream_apps.loading import load_catalog
-from fluvial.stream_apps.pipelines.oracle.comparison import read_table
 from fluvial.transport.admin import admin_client
 from fluvial.transport.publisher import ProducerRecord, Publisher
 from support.api import ROWS, served
 from support.commands import Commands, environment
 from support.deployment import READING, configured
+from support.oracle_tables import read_table
 from support.servers import drop_keyspace, unique_keyspace
 from support.sql import differences, query, table_sql
 

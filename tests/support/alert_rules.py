@@ -11,11 +11,12 @@ from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Conditi
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.stream_apps.pipelines.operators.alerts.operator import AlertOperator
 from fluvial.stream_apps.pipelines.operators.gate import OutputGate
-from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange, SilenceRecord
+from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange
 from fluvial.stream_apps.pipelines.oracle.oracle import Record
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.messages import columns_of
 from support.engine import batch_of, rows_of
+from support.silence_oracle import SilenceRecord
 
 NO_RECORDS = columns_of("events", 0, [], 0)
 BOUNDS = (-1.0, 0.0, 0.1, 1.0, 2.0, 3.0)

@@ -1,8 +1,24 @@
-"""The oracle's records and results for a whole topic in Kafka."""
+"""The oracle's records and results for a whole topic in Kafka, and the schemas to decode it."""
+
+import json
+from base64 import b64encode
+from http import HTTPStatus
+from http.client import HTTPException
+from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import Request, urlopen
+from uuid import UUID
 
 from confluent_kafka import Consumer
 
-from fluvial.stream_apps.pipelines.oracle.from_kafka import Schema, SchemaById, decode_message, read_messages
+from fluvial.stream_apps.pipelines.oracle.from_kafka import (
+    RegistryUnreachableError,
+    Schema,
+    SchemaById,
+    decode_message,
+    parse,
+    read_messages,
+)
 from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Record, run
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
@@ -46,3 +62,44 @@ def read_partition(
     """Return all committed records of a partition up to its current end."""
     messages = read_messages({"bootstrap.servers": brokers}, topic, partition)
     return [decode_message(message, schemas, reader) for message in messages]
+
+
+def registry(url: str, credentials: tuple[str, str] | None = None) -> SchemaById:
+    """Return a function that loads writer schemas by id from a schema registry (Confluent's API), and caches them.
+
+    It raises a LookupError if there is no such schema, and `RegistryUnreachableError` if the registry is unavailable.
+    """
+    known: dict[int | UUID, Schema | None] = {}
+
+    def fetch(number: int | UUID) -> Schema | None:
+        request = Request(f"{url}/schemas/{'ids' if isinstance(number, int) else 'guids'}/{number}")
+        if credentials is not None:
+            request.add_header("Authorization", "Basic " + b64encode(":".join(credentials).encode()).decode())
+        try:
+            with urlopen(request, timeout=10) as response:
+                return parse(json.loads(json.load(response)["schema"]))
+        except HTTPError as e:
+            with e:
+                if e.code == HTTPStatus.NOT_FOUND:
+                    return None
+            raise RegistryUnreachableError(f"{url} responds with {e.code} to a request for schema {number}") from None
+        except (OSError, HTTPException, ValueError) as e:
+            raise RegistryUnreachableError(f"cannot get schema {number} from {url}: {e}") from None
+
+    def schema(number: int | UUID) -> Schema:
+        if number not in known:
+            known[number] = fetch(number)
+        if known[number] is None:
+            raise LookupError(f"no schema {number}")
+        return known[number]
+
+    return schema
+
+
+def reader_schema(event: str, folder: Path) -> Schema:
+    """Return the schema with that full name from the .avsc files of a folder."""
+    for path in sorted(folder.glob("*.avsc")):
+        schema = json.loads(path.read_text())
+        if f"{schema.get('namespace', '')}.{schema['name']}".removeprefix(".") == event:
+            return parse(schema)
+    raise LookupError(f"no schema {event} in {folder}")

@@ -4,7 +4,8 @@ from typing import Any
 
 from fluvial.formats.avro.schema import SCHEMA_DIR
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
+from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages
+from support.kafka_oracle import reader_schema, registry
 from support.transport import ends
 
 READINGS = "iot.readings"

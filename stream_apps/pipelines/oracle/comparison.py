@@ -532,50 +532,6 @@ class TableReader:
         return FoundRow(columns, dict(zip(self._written, cells[n : n + w], strict=True)), expires)
 
 
-def read_table(contact_points: list[str], port: int, keyspace: str, table: str) -> list[Row]:
-    """Return every row of a table as a dict, times as epoch ms, with the write timestamp of `final` as ``writetime``.
-
-    Raises:
-        ValueError: two cells of one row were written at different timestamps.
-    """
-    from cassandra.cluster import Cluster
-
-    cluster = Cluster(
-        contact_points,
-        port=port,
-        connect_timeout=TIMEOUT_SECONDS,
-        control_connection_timeout=TIMEOUT_SECONDS,
-        protocol_version=4,  # all servers have it, so none is negotiated
-        schema_metadata_enabled=False,
-    )
-    try:
-        session = cluster.connect()
-        cluster.refresh_keyspace_metadata(keyspace, max_schema_agreement_wait=0)
-        cluster.refresh_table_metadata(keyspace, table, max_schema_agreement_wait=0)
-        return [_stamped(found) for found in TableReader(session, keyspace, table).rows()]
-    finally:
-        cluster.shutdown()
-
-
-def compare(pipeline: PlannedPipeline, oracle_rows: Iterable[Row], table_rows: Iterable[Row]) -> list[str]:
-    """Return a line for every row that only one side has, and for every cell that differs in any bit.
-
-    The oracle's rows are merged like in Cassandra: the greatest write timestamp wins.
-    """
-    wanted = as_table(pipeline, oracle_rows)
-    found = {identity(pipeline, row): row for row in table_rows}
-    lines = [f"missing: {_name(pipeline, i)}" for i in wanted if i not in found]
-    lines += [f"not expected: {_name(pipeline, i)}" for i in found if i not in wanted]
-    for i, row in wanted.items():
-        other = found.get(i, row)
-        for name, value in row.items():
-            if name not in other:
-                lines.append(f"{_name(pipeline, i)}: no column {name}")
-            elif bits(value) != bits(other[name]):
-                lines.append(f"{_name(pipeline, i)}: {name} is {other[name]!r}, should be {value!r}")
-    return lines
-
-
 def as_table(pipeline: PlannedPipeline, rows: Iterable[Row]) -> dict[Values, Row]:
     """Return the content of a table after these rows are written in any order: by primary key, with ``writetime``."""
     table: dict[Values, Row] = {}
@@ -593,13 +549,6 @@ def identity(pipeline: PlannedPipeline, row: Row) -> Values:
     return tuple(row[name] for name in (*table.partition_key, *table.clustering_columns()))
 
 
-def _stamped(found: FoundRow) -> Row:
-    times = set(found.written.values()) - {None}
-    if len(times) != 1:
-        raise ValueError(f"cells of one row with write timestamps {sorted(map(str, times))}: {found.columns}")
-    return {**found.columns, WRITETIME: times.pop()}
-
-
 def plain(value: Any) -> Any:
     """Convert a value of the driver to the oracle's form: times become epoch ms."""
     if isinstance(value, datetime):
@@ -609,8 +558,3 @@ def plain(value: Any) -> Any:
 
 def _now_ms() -> int:
     return time.time_ns() // 1_000_000
-
-
-def _name(pipeline: PlannedPipeline, found: Values) -> str:
-    names = (*pipeline.table.partition_key, *pipeline.table.clustering_columns())
-    return " ".join(f"{name}={value!r}" for name, value in zip(names, found, strict=True))

@@ -1,17 +1,11 @@
 """Read a partition as records of the oracle, with confluent-kafka and fastavro, and without the product's code."""
 
 import io
-import json
 import re
 import time
-from base64 import b64encode
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from http.client import HTTPException
-from pathlib import Path
 from typing import Any
-from urllib.error import HTTPError
-from urllib.request import Request, urlopen
 from uuid import UUID
 
 import fastavro
@@ -24,7 +18,6 @@ Headers = Sequence[tuple[str, bytes | None]]
 SchemaById = Callable[[int | UUID], Schema]
 
 READ_TIMEOUT_SECONDS = 60.0
-NOT_FOUND = 404
 
 # What `read_messages` yields, for callers that do not import the client.
 KafkaMessage = Message
@@ -121,47 +114,6 @@ def decode(
         raise
     except Exception:  # noqa: BLE001 (any error of the decoder means a bad record)
         return Record(offset, timestamp, "bad", key)
-
-
-def registry(url: str, credentials: tuple[str, str] | None = None) -> SchemaById:
-    """Return a function that loads writer schemas by id from a schema registry (Confluent's API), and caches them.
-
-    It raises a LookupError if there is no such schema, and `RegistryUnreachableError` if the registry is unavailable.
-    """
-    known: dict[int | UUID, Schema | None] = {}
-
-    def fetch(number: int | UUID) -> Schema | None:
-        request = Request(f"{url}/schemas/{'ids' if isinstance(number, int) else 'guids'}/{number}")  # noqa: S310
-        if credentials is not None:
-            request.add_header("Authorization", "Basic " + b64encode(":".join(credentials).encode()).decode())
-        try:
-            with urlopen(request, timeout=10) as response:  # noqa: S310
-                return parse(json.loads(json.load(response)["schema"]))
-        except HTTPError as e:
-            with e:
-                if e.code == NOT_FOUND:
-                    return None
-            raise RegistryUnreachableError(f"{url} responds with {e.code} to a request for schema {number}") from None
-        except (OSError, HTTPException, ValueError) as e:
-            raise RegistryUnreachableError(f"cannot get schema {number} from {url}: {e}") from None
-
-    def schema(number: int | UUID) -> Schema:
-        if number not in known:
-            known[number] = fetch(number)
-        if known[number] is None:
-            raise LookupError(f"no schema {number}")
-        return known[number]
-
-    return schema
-
-
-def reader_schema(event: str, folder: Path) -> Schema:
-    """Return the schema with that full name from the .avsc files of a folder."""
-    for path in sorted(folder.glob("*.avsc")):
-        schema = json.loads(path.read_text())
-        if f"{schema.get('namespace', '')}.{schema['name']}".removeprefix(".") == event:
-            return parse(schema)
-    raise LookupError(f"no schema {event} in {folder}")
 
 
 def parse(schema: Any) -> Schema:

@@ -6,13 +6,14 @@ from typing import Any
 from fluvial.declare.alerts import ALERTS_TOPIC
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, Silence
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline
-from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
+from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows
 from fluvial.stream_apps.pipelines.oracle.comparison import bits
 from fluvial.stream_apps.pipelines.oracle.oracle import Oracle, Record
 from fluvial.stream_apps.pipelines.plan.steps import CopyStep
 from fluvial.testing.checks import Checks
 from fluvial.testing.simulation import PARTITIONS
 from support.alert_rules import silence_records
+from support.silence_oracle import changes_of_silence
 
 
 class AllChecks(Checks):

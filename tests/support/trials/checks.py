@@ -15,12 +15,13 @@ from fluvial.plan.graph import Catalog
 from fluvial.plan.plans import plan_topics
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.pipelines.oracle.batch import batch_rows
-from fluvial.stream_apps.pipelines.oracle.comparison import as_table, compare, identity, read_table
-from fluvial.stream_apps.pipelines.oracle.from_kafka import read_messages, registry
+from fluvial.stream_apps.pipelines.oracle.comparison import as_table, identity
+from fluvial.stream_apps.pipelines.oracle.from_kafka import read_messages
 from fluvial.stream_apps.pipelines.oracle.oracle import OracleResult, Row
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.transport.publisher import ProducerRecord
-from support.kafka_oracle import partitions_of, read_partition, run_oracle
+from support.kafka_oracle import partitions_of, read_partition, registry, run_oracle
+from support.oracle_tables import compare, read_table
 from support.trials.load import Journal
 
 MAX_SHOWN = 5

@@ -17,12 +17,12 @@ from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.operations.cluster import LocalCluster
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
-from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages, reader_schema, registry
+from fluvial.stream_apps.pipelines.oracle.from_kafka import decode_message, read_messages
 from fluvial.stream_apps.shipped import DECLARATION
 from support.commands import environment
 from support.deployment import configured, create_topics, created_topics, declare, process_topic
 from support.gateway_process import GatewayProcess
-from support.kafka_oracle import partitions_of
+from support.kafka_oracle import partitions_of, reader_schema, registry
 from support.programs import FLUVIAL
 from support.proxy import Proxy
 from support.transport import ends

@@ -22,7 +22,7 @@ from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, arrays_of
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule, RateOfChange, Silence, Threshold, ZScore
 from fluvial.stream_apps.pipelines.operators.alerts.operator import Columns, Origin, RowRule
 from fluvial.stream_apps.pipelines.operators.alerts.state import series_key
-from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows, changes_of_silence
+from fluvial.stream_apps.pipelines.oracle.alerts import AlertChange, AlertRow, changes_of_rows
 from fluvial.stream_apps.pipelines.oracle.oracle import run
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.shipped import DECLARATION
@@ -32,6 +32,7 @@ from support import large_stages
 from support.alert_rules import bounded, changes_of, evaluate, row_rules, silence_records, z_scores
 from support.logs import FIELDS, batchings, cut, logs, pipelines
 from support.shipped import SENSOR_MINUTE
+from support.silence_oracle import changes_of_silence
 
 HOUR, DAY = 3_600_000, 86_400_000
 

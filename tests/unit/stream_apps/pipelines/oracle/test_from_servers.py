@@ -12,11 +12,12 @@ from confluent_kafka import Producer
 
 from fluvial.declare.tables import Table
 from fluvial.stream_apps.pipelines.declare.windows import Tumbling
-from fluvial.stream_apps.pipelines.oracle.comparison import as_table, compare
+from fluvial.stream_apps.pipelines.oracle.comparison import as_table
 from fluvial.stream_apps.pipelines.oracle.from_kafka import decode, parse
 from fluvial.stream_apps.pipelines.oracle.oracle import Record
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from support.kafka_oracle import run_oracle
+from support.oracle_tables import compare
 
 pytestmark = pytest.mark.slow
 
