@@ -19,13 +19,12 @@ from numpy.typing import NDArray
 from fluvial.errors import FluvialError
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
-from fluvial.formats.columnar.columns import concat_spans, spans_from_strings
+from fluvial.formats.columnar.columns import concat_columns, spans_from_strings
 from fluvial.formats.columnar.records import (
     F64,
     I64,
     U8,
     Column,
-    DoubleLists,
     Doubles,
     Longs,
     Spans,
@@ -245,9 +244,7 @@ class SimulatedPosts:
         return spans_from_arrow(pc.utf8_rtrim_whitespace(text))
 
     def _ids(self, index: I64) -> Spans:
-        names = numbered_names(self._id_prefix, index, 12)
-        n, width = names.shape
-        return Spans(names.reshape(-1), np.arange(n) * width, np.full(n, width, np.int64))
+        return _table(numbered_names(self._id_prefix, index, 12))
 
     def _reply(self, draw: np.random.Generator, index: I64) -> Spans:
         """Some posts reply to one of the thousand posts before them."""
@@ -595,25 +592,8 @@ def _concat_arrivals(parts: Sequence[Arrivals]) -> Arrivals:
     if len(parts) == 1:
         return parts[0]
     names = parts[0].columns
-    columns = {name: _concat([p.columns[name] for p in parts]) for name in names}
+    columns = {name: concat_columns([p.columns[name] for p in parts]) for name in names}
     return Arrivals(columns, np.concatenate([p.second for p in parts]))
-
-
-def _concat(parts: Sequence[Column]) -> Column:
-    first = parts[0]
-    if isinstance(first, Spans):
-        return concat_spans([p for p in parts if isinstance(p, Spans)])
-    if isinstance(first, Doubles):
-        own = [p for p in parts if isinstance(p, Doubles)]
-        return Doubles(np.concatenate([p.values for p in own]), np.concatenate([p.valid for p in own]))
-    if isinstance(first, Longs):
-        whole = [p for p in parts if isinstance(p, Longs)]
-        return Longs(np.concatenate([p.values for p in whole]), np.concatenate([p.valid for p in whole]))
-    assert not isinstance(first, DoubleLists)
-    lists = [p for p in parts if isinstance(p, StringLists)]
-    counts = np.concatenate([np.diff(p.offsets) for p in lists])
-    offsets = np.concatenate([np.zeros(1, np.int64), np.cumsum(counts)])
-    return StringLists(offsets, concat_spans([p.items for p in lists]))
 
 
 def _compact(waiting: Arrivals) -> Arrivals:

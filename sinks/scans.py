@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from cassandra import ReadFailure
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.serving.query import QueryTable
 from fluvial.serving.query.cells import RawPage
 from fluvial.serving.query.key_ranges import KeyRange
@@ -19,8 +20,6 @@ from fluvial.serving.query.table_reader import CqlSelect, KeyRangeReader
 from fluvial.settings import SinkSettings
 from fluvial.sinks.tables import readings_target
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-
-DAY_MS = 86_400_000
 
 Result = TypeVar("Result")
 

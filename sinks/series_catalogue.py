@@ -19,6 +19,7 @@ from zlib import crc32
 
 import numpy as np
 
+from fluvial.declare.durations import HOUR_MS
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
 from fluvial.formats.columnar.records import I64, Column, Longs, Mask, Spans
 from fluvial.formats.parsing.timestamps import ms_from_datetime
@@ -48,7 +49,6 @@ from fluvial.stream_apps.views.results.layout import CATALOGUED_MS
 
 log = logging.getLogger(__name__)
 
-HOUR_MS = 3_600_000
 ROWS_PER_BATCH = 100
 # The capacity of the cache of written series, at 32 bytes each.
 MAX_REMEMBERED = 5_000_000

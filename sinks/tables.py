@@ -12,6 +12,7 @@ from cassandra import InvalidRequest, Unauthorized
 from cassandra.cluster import EXEC_PROFILE_DEFAULT
 from cassandra.policies import HostDistance
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.declare.tables import Table
 from fluvial.errors import SinkError
 from fluvial.formats.columnar.columns import spans_from_strings
@@ -24,7 +25,6 @@ from fluvial.storage.cassandra.names import protect_name
 
 _HINT = "`fluvial init` creates missing tables and lists differences"
 
-DAY_MS = 86_400_000
 LAST_EXPIRY_MS = 1000 * (2**31 - 2)
 
 Columns = Mapping[str, Column]

@@ -56,7 +56,7 @@ class Urgency(IntEnum):
 
 @dataclass(slots=True)
 class WriterCounts:
-    """The counters of a writer; ``limit`` and ``in_flight`` are current values, ``paused_since`` is a monotonic time.
+    """The counters of a writer; ``limit`` and ``in_flight`` are current values.
 
     Cassandra has acknowledged ``rows``, of which ``bulk_loaded`` were streamed, and rejected ``rejected`` rows.
     """
@@ -71,7 +71,6 @@ class WriterCounts:
     limit: int = 0
     in_flight: int = 0
     pauses: int = 0
-    paused_since: float | None = None
 
     def add_bulk_loaded(self, batches: RowBatches) -> None:
         """Count rows that were streamed instead of written."""
@@ -188,7 +187,6 @@ class CassandraWriter:
         """The current counters."""
         self._counts.limit = self._limit.allowed
         self._counts.in_flight = self._in_flight
-        self._counts.paused_since = self._breaker.open_since
         return self._counts
 
     @property

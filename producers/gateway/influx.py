@@ -111,12 +111,7 @@ def _no_time(time: str | None) -> int | None:
     return None if time is None else 1 << 63  # too many digits: not plausible in any unit
 
 
-def to_readings(
-    points: Sequence[ParsedLine],
-    unit_ns: int,
-    now_ms: int,
-    sensor_tags: Sequence[str] = SENSOR_TAGS,
-) -> Readings:
+def to_readings(points: Sequence[ParsedLine], unit_ns: int, now_ms: int) -> Readings:
     """Return the readings of points. ``unit_ns`` is the unit of their times in nanoseconds.
 
     InfluxDB identifies a point by its series and its time in nanoseconds. Readings have milliseconds, so the rest of the
@@ -130,7 +125,7 @@ def to_readings(
             continue
         series = known.get(p.series)
         if series is None:
-            series = known[p.series] = _series(p.series, sensor_tags)
+            series = known[p.series] = _series(p.series)
         time = {"event_time": EpochMs(now_ms)} if p.time is None else _time(p.time * unit_ns)
         if isinstance(series, UnparsedEvent) or isinstance(time, UnparsedEvent):
             found.add(series if isinstance(series, UnparsedEvent) else time, p.line)
@@ -150,7 +145,7 @@ def to_readings(
     return found
 
 
-def _series(text: str, sensor_tags: Sequence[str]) -> tuple[str, dict[str, Any]] | UnparsedEvent:
+def _series(text: str) -> tuple[str, dict[str, Any]] | UnparsedEvent:
     """Return the measurement, and the fields of its sensor."""
     if len(text) > MAX_NAME_LENGTH:
         return UnparsedEvent(f"a measurement with tags of more than {MAX_NAME_LENGTH:,} characters")
@@ -158,7 +153,7 @@ def _series(text: str, sensor_tags: Sequence[str]) -> tuple[str, dict[str, Any]]
     measurement = _unescaped(text[: first.start()] if first else text)
     tags = {_unescaped(k): _unescaped(v) for k, v in _TAG.findall(text)}
     more: dict[str, Any] = {name: tags[name] for name in ("site", "unit") if name in tags}
-    name = next((tags.pop(t) for t in sensor_tags if t in tags), None)
+    name = next((tags.pop(t) for t in SENSOR_TAGS if t in tags), None)
     parts = [*([] if name is None else [name]), *(f"{k}={v}" for k, v in sorted(tags.items()))]
     return measurement, {"sensor_id": "/".join(parts) or measurement, **more}
 

@@ -15,7 +15,8 @@ from releases import ENVIRONMENT, THIS_RELEASE, Release
 from spans import Span
 from workloads import Input, catalog_of
 
-from fluvial.operations.cluster import ClusterSpec, LocalCluster, ProgressStep, ServerStatus
+from fluvial.diagnostics.progress import ProgressStep
+from fluvial.operations.cluster import ClusterSpec, LocalCluster, ServerStatus
 from fluvial.settings import Settings
 
 WARM_UP_SHARE = 0.2

@@ -14,7 +14,7 @@ from fluvial.cli.copy_audit_view import format_copies
 from fluvial.cli.options import PartitionsOption, partition_range, warn_without_effect
 from fluvial.cli.settings import settings_and_catalog, settings_for
 from fluvial.errors import FluvialError
-from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
+from fluvial.formats.parsing.timestamps import iso_from_ms, ms_from_datetime, parse_time
 from fluvial.storage.log.versions import generation_of, offset_of
 
 if TYPE_CHECKING:
@@ -259,7 +259,7 @@ def _row_problems(t: "AuditedRows") -> Iterator[str]:
 def difference(d: "RowDifference", where: str = "") -> str:
     """Format a difference as one line."""
     key = " ".join(f"{name}={value}" for name, value in d.key)
-    row = f"{where}{d.table}  {key}  {_time(d.window_start)}"
+    row = f"{where}{d.table}  {key}  {iso_from_ms(d.window_start)}"
     match d.kind:
         case "missing":
             return f"{row}  missing: should have been written at offset {d.wanted}"
@@ -337,23 +337,18 @@ def _verdict(audit: "Audit") -> str:
 def _stamp(at: int) -> str:
     generation = generation_of(at)
     if generation > 50 and at > 1_000_000_000_000_000:
-        return f"{at} (wall-clock time {_time(at // 1000)}: written manually?)"
+        return f"{at} (wall-clock time {iso_from_ms(at // 1000)}: written manually?)"
     return f"{at} (generation {generation}, offset {offset_of(at)})"
 
 
 def _expiry(at_ms: int | None, verb: str) -> str:
-    return f"{verb} {_time(at_ms)}" if at_ms is not None else f"{verb} none"
+    return f"{verb} {iso_from_ms(at_ms)}" if at_ms is not None else f"{verb} none"
 
 
 def _cell(name: str | None, value: Any) -> str:
     if name in ("window_start", "window_end") and isinstance(value, int):
-        return _time(value)
+        return iso_from_ms(value)
     return "null" if value is None else repr(value)
-
-
-def _time(ms: int) -> str:
-    at = datetime_from_ms(ms)
-    return at.isoformat(timespec="milliseconds" if ms % 1000 else "seconds").replace("+00:00", "Z")
 
 
 def ledger(

@@ -35,8 +35,6 @@ from fluvial.transport.deployment import DeploymentRecord
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets, read_erased
 from fluvial.transport.groups import GroupPosition
 
-PartitionId = tuple[str, int]
-
 # The fields of late events and dead letters that an audit needs. The others are skipped.
 _LATE = parse(
     {

@@ -2,7 +2,6 @@
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import date
 from itertools import islice
 from typing import Any
 
@@ -10,7 +9,7 @@ import pyarrow as pa
 from cassandra import ReadFailure
 
 from fluvial.formats.columnar.arrow import arrow_array
-from fluvial.formats.parsing.timestamps import datetime_from_ms
+from fluvial.formats.parsing.timestamps import bucket_from_ms
 from fluvial.serving.query import QueryError, QueryTable
 from fluvial.serving.query.cells import RawPage, decoded
 from fluvial.serving.query.key_ranges import KeyRange
@@ -49,8 +48,8 @@ def scan_rows(session: Any, table: QueryTable, span: WindowRange) -> Iterator[pa
         listed = KeyRangeReader(session, CqlSelect(table, table.partition_columns, is_distinct=True)).read_rows(
             KeyRange()
         )
-        first = _bucket_of(span.begin, table.bucket)
-        last = _bucket_of(span.end - 1, table.bucket)
+        first = bucket_from_ms(span.begin, table.bucket)
+        last = bucket_from_ms(span.end - 1, table.bucket)
         keys = (key for key in listed if first <= key[-1].date() <= last)
         groups = group_keys(keys, min(PARTITIONS_PER_REQUEST, max_in_values(session)))
         ranges = (KeyRange(tuple(map(sorted, group)), begin=int(span.begin), end=int(span.end)) for group in groups)
@@ -94,8 +93,3 @@ def _decoded_parts(table: QueryTable, pages: Iterable[RawPage]) -> Iterator[pa.T
             rows = 0
     arrays = decoded(undecoded, columns) if undecoded else [arrow_array([], kind) for _, kind in columns]
     yield join_arrays(arrays)
-
-
-def _bucket_of(ms: int, bucket: str) -> date:
-    day = datetime_from_ms(ms).date()
-    return day if bucket == "day" else day.replace(day=1)

@@ -203,7 +203,7 @@ def test_plain_progress_rarely_repeats_messages_with_other_numbers(
 
 def test_plain_progress_reports_tenths(capsys: pytest.CaptureFixture[str]) -> None:
     from fluvial.cli.console import progress
-    from fluvial.operations.cluster import ProgressStep
+    from fluvial.diagnostics.progress import ProgressStep
 
     with progress() as report:
         for i in range(1001):

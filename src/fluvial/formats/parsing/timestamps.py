@@ -1,7 +1,7 @@
 """Instants from and to text (RFC 3339, dates, ``now``, relative ones like ``-1h``) and epoch milliseconds."""
 
 import re
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta, tzinfo
 
 from fluvial.errors import FluvialError
 
@@ -102,3 +102,9 @@ def ms_from_datetime(moment: datetime) -> int:
     """Convert a datetime to epoch milliseconds, rounded down. Without a time zone it is UTC."""
     aware = moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment
     return (aware - EPOCH) // _UNITS["ms"]
+
+
+def bucket_from_ms(ms: int, kind: str) -> date:
+    """Return the first day of the day or month (UTC) that contains a time."""
+    day = datetime_from_ms(ms).date()
+    return day if kind == "day" else day.replace(day=1)

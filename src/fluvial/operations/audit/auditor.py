@@ -7,18 +7,18 @@ import asyncio
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import date
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from cassandra import ConsistencyLevel, InvalidRequest
 from cassandra.query import SimpleStatement
 
+from fluvial.declare.durations import DAY_MS
 from fluvial.declare.topics import DEAD_LETTER_SUFFIX
 from fluvial.diagnostics.progress import ProgressMeter, ProgressStep, ReportProgress
 from fluvial.errors import AuditError
 from fluvial.formats.columnar.records import EVERY_PARTITION
-from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime
+from fluvial.formats.parsing.timestamps import bucket_from_ms, ms_from_datetime
 from fluvial.operations.audit.ledger import (
     AuditedLine,
     LedgerLine,
@@ -60,7 +60,6 @@ from fluvial.transport.groups import GroupPosition, GroupProgress, Patience
 if TYPE_CHECKING:
     from fluvial.operations.audit.copies import AuditedCopy
 
-DAY_MS = 86_400_000
 MONTH_MS = 31 * DAY_MS
 NODE_TIMEOUT_SECONDS = 10.0
 RETRY_SECONDS = 0.2
@@ -171,7 +170,7 @@ class AuditedTable:
     def _routing_key(self, identity: Identity) -> bytes:
         values = dict(zip(self._pipeline.key, identity[0], strict=True))
         if kind := self._pipeline.table.bucket:
-            values[kind] = bucket(identity[1], kind)
+            values[kind] = bucket_from_ms(identity[1], kind)
         key: bytes = self._reader.prepared.bind([values[name] for name in self._reader.partition_key]).routing_key
         return key
 
@@ -199,12 +198,6 @@ class AuditedTable:
         places = [self._pipeline.key.index(name) for name in shared]
         wanted = tuple(named[name] for name in shared)
         return any(tuple(key[i] for i in places) == wanted for key in recomputed.sample.keys)
-
-
-def bucket(start_ms: int, kind: str) -> date:
-    """Return the first day of the day or month (UTC) that contains a time."""
-    day = datetime_from_ms(start_ms).date()
-    return day if kind == "day" else day.replace(day=1)
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,6 +15,7 @@ from itertools import islice
 
 import numpy as np
 
+from fluvial.declare.durations import SECOND_MS
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.hashing import Interner
@@ -51,7 +52,6 @@ log = logging.getLogger(__name__)
 
 # The number of keys from which the partitioner is guessed.
 EXAMINED_KEYS = 200
-SECOND_MS = 1_000
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,6 @@
 """Kafka, Cassandra and a schema registry on this machine, without a container engine."""
 
-from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.operations.cluster.local import LocalCluster, ServerStatus
 from fluvial.operations.cluster.state import ClusterSpec
 
-__all__ = ["ClusterSpec", "LocalCluster", "ProgressStep", "ReportProgress", "ServerStatus"]
+__all__ = ["ClusterSpec", "LocalCluster", "ServerStatus"]

@@ -5,7 +5,6 @@ Rows of tables are deleted (`tables`) and archives are rewritten. Kafka cannot d
 Workers erase the id from `views`.
 """
 
-from fluvial.operations.erase.remaining import Found
 from fluvial.operations.erase.run import Erasure, ErasureError
 
-__all__ = ["Erasure", "ErasureError", "Found"]
+__all__ = ["Erasure", "ErasureError"]

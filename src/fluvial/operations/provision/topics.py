@@ -10,6 +10,7 @@ from typing import Any
 from confluent_kafka import KafkaError, KafkaException
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
+from fluvial.declare.durations import HOUR_MS
 from fluvial.errors import ProvisioningError, SettingsError
 from fluvial.operations.provision import Finding, SettingDifference, compared_finding
 from fluvial.plan.graph import Catalog, Role
@@ -22,7 +23,6 @@ from fluvial.transport.dead_letters import WRAPPED_BYTES
 from fluvial.transport.deployment import deployment_topic
 from fluvial.transport.erased import ERASED_TOPIC
 
-HOUR_MS = 3_600_000
 SIDE_TOPIC_HOURS = 30 * 24
 EVENT_BYTES = 1 << 20
 CHECKPOINT_BYTES = 8 << 20

@@ -10,7 +10,7 @@ from numpy.typing import NDArray
 
 from fluvial.declare.alerts import WITHDRAWN
 from fluvial.errors import CheckpointError
-from fluvial.formats.columnar.columns import repeat_text, spans_from_strings
+from fluvial.formats.columnar.columns import repeat_text, spans_from_strings, values_of
 from fluvial.formats.columnar.record_arrays import Table, as_records, as_words
 from fluvial.formats.columnar.records import EARLIEST_MS, F64, I64, Column, Doubles, Longs, Mask, Spans, is_null
 from fluvial.formats.parsing.timestamps import datetime_from_ms
@@ -154,7 +154,7 @@ class RowRule:
 
         ``messages`` are those about corrections in the same batch, with their offsets.
         """
-        final, start, offset = (_longs(rows[f]) for f in ("final", "window_start", "source_offset"))
+        final, start, offset = (values_of(rows, f) for f in ("final", "window_start", "source_offset"))
         slots = self._chosen.slots(keys)
         at = np.flatnonzero((final != 0) & (start >= self._since) & ~is_null(rows[self.rule.column]))
         at = at[slots[key[at]] >= 0]
@@ -163,7 +163,7 @@ class RowRule:
         # An order that depends on the log only, not on batch boundaries; the windows of each key are in sequence.
         at = at[np.lexsort((start[at], key[at], offset[at]))]
         self._make_room(len(self._chosen.ids))
-        end = _longs(rows["window_end"])
+        end = values_of(rows, "window_end")
         value = _doubles(rows[self.rule.column])
         chosen = FinalRows(slots[key[at]], start[at], end[at], offset[at], value[at])
         parts = []
@@ -388,11 +388,6 @@ def _rows(rule: AlertRule, origin: Origin, keys: KeyTable, ids: I64, changes: Al
 
 def _not_seen(keys: int) -> Table:
     return as_records(np.tile(np.array([NO_TIME, -1, -1, 0]), (keys, 1)), LISTENED)
-
-
-def _longs(column: Column) -> I64:
-    assert isinstance(column, Longs)
-    return column.values
 
 
 def _doubles(column: Column) -> F64:

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from fluvial.diagnostics.progress import ReportProgress
+from fluvial.diagnostics.progress import ProgressStep, ReportProgress
 from fluvial.errors import ClusterError
-from fluvial.operations.cluster import ClusterSpec, LocalCluster, ProgressStep
+from fluvial.operations.cluster import ClusterSpec, LocalCluster
 from fluvial.operations.cluster.local import Starter
 from fluvial.operations.cluster.processes import identify, spawn, terminate
 from fluvial.operations.cluster.servers.base import Launch, NotReadyError, Server
