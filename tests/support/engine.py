@@ -7,14 +7,13 @@ import numpy as np
 
 from fluvial.formats.columnar.records import Column, DoubleLists, Doubles, EventColumns, Longs, Spans, StringLists
 from fluvial.stream_apps.checkpoints.snapshots import arrays_of
-from fluvial.stream_apps.operators.batch import StageBatch
-from fluvial.stream_apps.pipelines.engine import layout as k
+from fluvial.stream_apps.operators.batch import EVENT, KEYED_TICK, PARTITION_TICK, StageBatch
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.stream_apps.pipelines.operators.functions import apply_functions
 from fluvial.stream_apps.pipelines.oracle.oracle import Record
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 
-KINDS = {"event": k.EVENT, "tick": k.PARTITION_TICK, "keyed_tick": k.KEYED_TICK}
+KINDS = {"event": EVENT, "tick": PARTITION_TICK, "keyed_tick": KEYED_TICK}
 
 
 class _StringBuffer:
@@ -54,7 +53,7 @@ def batch_of(records: Sequence[Record], fields: dict[str, type], pipeline: Plann
         elif t is int:
             columns[f] = Longs(np.array([e[f] if e[f] is not None else 0 for e in events], np.int64), valid)
     kind = np.array([KINDS[r.kind] for r in records], np.uint8)
-    events = EventColumns(columns, kind == k.EVENT, ())
+    events = EventColumns(columns, kind == EVENT, ())
     batch = StageBatch(
         kind=kind,
         offset=np.array([r.offset for r in records], np.int64),

@@ -12,10 +12,9 @@ from fluvial.declare.durations import HOUR_MS, MINUTE_MS
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings, string_lists
 from fluvial.formats.columnar.records import Column, EventColumns, take
 from fluvial.producers.ticks import NO_TICK, completion_ticks
-from fluvial.stream_apps.operators.batch import StageBatch
+from fluvial.stream_apps.operators.batch import EVENT, PARTITION_TICK, StageBatch
 from fluvial.stream_apps.operators.protocol import Copies, Flow, StageOutput
 from fluvial.stream_apps.pipelines.declare.pipelines import Pipeline, Rekey
-from fluvial.stream_apps.pipelines.engine import layout
 from fluvial.stream_apps.pipelines.engine.windows import Aggregation
 from fluvial.stream_apps.pipelines.operators.copy.repartition import EventRepartition, RowRepartition
 from fluvial.stream_apps.shipped import HASHTAG_COUNTS, POSTS_BY_HASHTAG, POSTS_BY_NETWORK
@@ -41,7 +40,7 @@ def topic_of(posts: Sequence[Post], number: int, tick: int | None) -> StageBatch
         "event_time": longs([t for _, t, _ in rows]),
         "hashtags": string_lists([tags for _, _, tags in rows]),
     }
-    kinds = [layout.EVENT] * len(posts) + [layout.PARTITION_TICK]
+    kinds = [EVENT] * len(posts) + [PARTITION_TICK]
     whole = _batch(columns, kinds, [0] * len(posts) + [tick or 0], [-1] * len(rows))
     return whole if tick is not None else _head(whole, len(posts))
 
@@ -64,11 +63,11 @@ def rekeyed_topic(parts: Sequence[Copies]) -> list[StageBatch]:
     for part in parts:
         if part.columns:
             n = len(part.columns["upstream_offset"])
-            batches.append(_batch(dict(part.columns), [layout.EVENT] * n, [0] * n, [-1] * n))
+            batches.append(_batch(dict(part.columns), [EVENT] * n, [0] * n, [-1] * n))
         if part.watermark is not None:
             blank = {name: repeat_text("", 1) for name in ("network", "author_id", "post_id", "hashtag")}
             blank |= {name: longs([0]) for name in ("event_time", "window_start", "count")}
-            batches.append(_batch(blank, [layout.PARTITION_TICK], [part.watermark], [part.partition]))
+            batches.append(_batch(blank, [PARTITION_TICK], [part.watermark], [part.partition]))
     return batches
 
 
@@ -136,7 +135,7 @@ def test_some_window_is_open_if_the_ticks_are_a_millisecond_earlier(minute: int,
 def _batch(columns: dict[str, Column], kinds: list[int], ticks: list[int], upstream: list[int]) -> StageBatch:
     kind = np.array(kinds, np.uint8)
     n = len(kind)
-    events = EventColumns(columns, kind == layout.EVENT, ())
+    events = EventColumns(columns, kind == EVENT, ())
     authors = repeat_text(None, n)
     return StageBatch(kind, np.arange(n), np.array(ticks, np.int64), authors, np.array(upstream, np.int64), events)
 
