@@ -1,0 +1,139 @@
+"""CONTRIBUTING.md names files that exist, and its tour shows what the code does."""
+
+import re
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+
+from fluvial.formats.avro.schema import read_datum
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.sinks.tables import declared_target
+from fluvial.stream_apps.views.marks import REFRESH_HEADER
+from fluvial.stream_apps.views.plan.costs import describe_node
+from fluvial.stream_apps.views.plan.nodes import SIGN
+from fluvial.stream_apps.views.results.rows import fields_to_cells
+from fluvial.transport.messages import PlainRecord, columns_of
+from fluvial.transport.partitioner import partition_for
+from support.view_recordings import PARTITIONS, SCHEMA_ID_BYTES, ViewWorker, as_published
+
+ROOT = Path(__file__).parents[3]
+GUIDE = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
+TOP_FOLDERS = ("deploy/", "docs/", "producers/", "schemas/", "sinks/", "src/", "stream_apps/", "tests/")
+
+
+def read_blocks(language):
+    return re.findall(rf"^```{language}\n(.*?)^```$", GUIDE, re.M | re.S)
+
+
+def test_named_paths_exist():
+    """A section can say where its short paths are."""
+    paths = []
+    for section in re.split(r"^#+ ", GUIDE, flags=re.M):
+        base = re.search(r"Short paths are in `(.+?)`", section)
+        names = re.findall(r"`([\w/-]+(?:/|\.(?:py|md|sql|txt)))`", section)
+        paths += [base[1] + name if base and not name.startswith(TOP_FOLDERS) else name for name in names]
+    assert "stream_apps/views/dataflow.py" in paths
+    assert [path for path in paths if not (ROOT / path).exists()] == []
+
+
+def test_tree_has_paths_that_exist():
+    [tree] = read_blocks("tree")
+    parents = [ROOT]
+    for line in tree.splitlines():
+        indent, names = re.match(r"( *)(.+?)(?:  |$)", line).groups()
+        depth = len(indent) // 2
+        paths = [parents[depth] / name for name in names.split()]
+        assert [path for path in paths if not path.exists()] == []
+        parents[depth + 1 :] = paths[:1]
+
+
+def format_fields(fields):
+    return " ".join(f"{name}={value}" for name, value in fields.items())
+
+
+def format_change(sign, values):
+    return f"{'+' if sign > 0 else '-'}({', '.join(map(str, values))})"
+
+
+class Tour:
+    """Runs a view, and describes each record and what follows from it in ``lines``."""
+
+    def __init__(self, sql):
+        self.worker = ViewWorker(sql)
+        self.view = self.worker.view
+        self.deployment = self.worker.deployment
+        self.lines = []
+        for stage in self.worker.stages.values():
+            for number, runner in stage.branches[0].head.dataflow.stateful.items():
+                runner.refresh = self._trace_node(number, runner.refresh)
+
+    def describe_plan(self):
+        for number, node in enumerate(self.view.nodes):
+            topic = self.view.topics[node.traits.place]
+            self.lines.append(f"{number}  {type(node).__name__:11} {topic:22} {describe_node(self.view, node)}")
+
+    def send(self, table, row):
+        [event] = self.deployment.encode_events(table, [row])
+        [partition] = partition_for(spans_from_strings([event.key]), PARTITIONS).tolist()
+        self.worker.append(as_published(table, partition, PlainRecord(0, 0, event.key, event.value)))
+        while places := self.worker.list_unread_places():
+            for place in places:
+                self._process_record(place)
+            self.worker.write_marks()
+
+    def _process_record(self, place):
+        topic, partition = place
+        record = self.worker.logs[place][self.worker.stages[place].next_offset]
+        self.lines.append(f"{topic}[{partition}]@{record.offset}  {self._describe_record(topic, record)}")
+        for published in self.worker.process(place, max_records=1):
+            self.worker.append(published)
+            if published.topic == self.view.result_topic:
+                self._describe_result(published)
+
+    def _describe_record(self, topic, record):
+        if REFRESH_HEADER + self.view.name in dict(record.headers):
+            return "mark"
+        fields = read_datum(record.value, self.deployment.schemas[topic])
+        if topic != self.view.shuffle_topic:
+            return format_fields({column.name: fields[column.name] for column in self.view.tables[topic].columns})
+        origin = format_fields({name: fields[name] for name in ("node", "sender", "sender_offset")})
+        columns = [column.to_pylist() for column in pa.ipc.open_stream(fields["rows"]).read_all().columns]
+        changes = [format_change(sign, values) for _, sign, *values in zip(*columns, strict=True)]
+        return f"{origin} rows: {' '.join(changes)}"
+
+    def _trace_node(self, number, refresh):
+        columns = self.view.nodes[number].columns
+
+        def traced_refresh(inputs, failures, *, is_backlog):
+            output = refresh(inputs, failures, is_backlog=is_backlog)
+            if changes := [format_change(row[SIGN], map(row.get, columns)) for row in output.to_pylist()]:
+                self.lines.append(f"    node {number}: {' '.join(changes)}")
+            return output
+
+        return traced_refresh
+
+    def _describe_result(self, record):
+        value = self.deployment.ids[record.topic].to_bytes(SCHEMA_ID_BYTES) + record.value
+        self.lines.append(f"{record.topic}  {format_fields(read_datum(value, self.deployment.schemas[record.topic]))}")
+        records = columns_of(record.topic, 0, [PlainRecord(0, 0, record.key, value)], 1)
+        columns = self.deployment.decoder(record.topic).decode(records).columns
+        result = self.deployment.catalog.results[self.view.name]
+        [cells] = fields_to_cells(self.view.layout, columns).to_pylist()
+        [timestamp] = declared_target(result).stamps(columns).written
+        self.lines.append(
+            f"PRIMARY KEY (({', '.join(result.table.partition_key)}), {', '.join(result.table.clustering)})"
+        )
+        self.lines.append(f"{format_fields(cells)} USING TIMESTAMP {timestamp}")
+
+
+@pytest.mark.slow
+def test_tour_shows_an_actual_run():
+    [sql] = read_blocks("sql")
+    tour = Tour(sql)
+    tour.send("customers", {"customer": "ada", "city": "Oslo"})
+    tour.send("orders", {"id": 1, "customer": "ada", "amount": 30})
+    tour.lines.clear()
+    tour.describe_plan()
+    tour.send("orders", {"id": 2, "customer": "ada", "amount": 12})
+    assert "".join(read_blocks("text")).split() == " ".join(tour.lines).split(), "\n".join(tour.lines)
