@@ -175,7 +175,7 @@ def test_client_buffer_rejects_url(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def test_schema_directory_that_is_not_local_is_named(tmp_path: Path) -> None:
     declared = tmp_path / "declared.py"
     declared.write_text(
-        "from pathlib import Path\nfrom fluvial.stream_apps.pipelines.declare.pipelines import Declaration\n"
+        "from pathlib import Path\nfrom fluvial import Declaration\n"
         "DECLARATION = Declaration(schema_dir=Path('s3://bucket/schemas'))\n"
     )
     with pytest.raises(SettingsError, match=r"schema_dir s3:/bucket/schemas is not a local directory"):

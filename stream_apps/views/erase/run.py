@@ -2,7 +2,7 @@
 
 mark      each partition of their tables gets an `ErasureMark`
 (wait)    workers remove the rows there, and sinks write the consequences
-finish    all but the current rows are erased from result topics and archives; see `view_history`
+finish    all but the current rows are erased from result topics and archives; see `history`
 """
 
 import asyncio

@@ -3,7 +3,7 @@
     PRIMARY KEY ((key…, day or month, fluvial_shard), time DESC, fluvial_partition, fluvial_id)
 
 Each column of the view is a cell of the nearest CQL type. Some values do not fit there: microseconds, nulls in lists, and null or
-very long keys. Then the cell is an approximation, and the row's `EXACT` column has the value. `view_rows` converts both ways.
+very long keys. Then the cell is an approximation, and the row's `EXACT` column has the value. `results.rows` converts both ways.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""Converts the rows of a view between three forms, column by column. See `view_layout`.
+"""Converts the rows of a view between three forms, column by column. See `results.layout`.
 
     values ─ store_rows ─▶ cells ─ cells_to_fields ─▶ fields
     values ◀─ restore_rows ─ cells ◀─ fields_to_cells ─ fields

@@ -1,4 +1,4 @@
-"""The rows of a view as readers return them, and its keys as they are given. See `view_rows` for values and cells."""
+"""The rows of a view as readers return them, and its keys as they are given. See `results.rows` for values and cells."""
 
 from collections.abc import Sequence
 from functools import cache

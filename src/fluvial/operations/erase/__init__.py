@@ -2,7 +2,7 @@
 
 Rows of tables are deleted (`tables`) and archives are rewritten. Kafka cannot delete single records, so those with the id
 (`topics`) are added to the list in `fluvial.transport.erased`, and reported with the date of their deletion (`remaining`).
-Workers erase the id from `views`.
+Workers erase the id from views: see `fluvial.stream_apps.views.erase`.
 """
 
 from fluvial.operations.erase.run import Erasure, ErasureError

@@ -1,4 +1,4 @@
-"""Literals on which no row fails are accepted. The refused ones are in declare/sql/mistakes.txt."""
+"""Literals on which no row fails are accepted. The refused ones are in ../declare/mistakes.txt."""
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
