@@ -14,8 +14,9 @@ from fluvial.stream_apps.views.nodes.accumulating import Accumulator
 from fluvial.stream_apps.views.nodes.folding import Folder
 from fluvial.stream_apps.views.nodes.joining import Joiner
 from fluvial.stream_apps.views.nodes.map_queue import MapQueue
+from fluvial.stream_apps.views.nodes.portions import INITIAL_MEMORY_MB
 from fluvial.stream_apps.views.nodes.ranking import Ranker
-from fluvial.stream_apps.views.nodes.recomputing import INITIAL_MEMORY_MB, Recomputer
+from fluvial.stream_apps.views.nodes.recomputing import Recomputer
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import (
@@ -141,8 +142,9 @@ class Dataflow:
     def set_memory(self, memory_mb: int) -> None:
         """Apply the memory limit of a mark."""
         self.memory_mb = memory_mb
-        for runner in self._recomputers:
-            runner.set_memory(memory_mb)
+        for runner in self.stateful.values():
+            if isinstance(runner, Recomputer | Ranker):
+                runner.set_memory(memory_mb)
 
     def receive(self, channel: int, changes: pa.Buffer) -> None:
         """Keep serialized changes of `TABLE` or of an exchange for the next refresh. No bytes mean a purge."""
@@ -233,12 +235,12 @@ class Dataflow:
         runner = self.stateful[number]
         earlier_failures = len(failures)
         changes = runner.refresh(inputs, failures, is_backlog=is_backlog)
-        if isinstance(runner, Folder | Joiner):
-            self._untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
         if isinstance(runner, Summary) and runner.needs_input:
             parts = self._read_again(self._view.nodes[number].inputs[0])
             if parts is not None:
-                return pa.concat_tables([changes, runner.recompute_stale(parts)])
+                changes = pa.concat_tables([changes, runner.recompute_stale(parts, failures)])
+        if isinstance(runner, Folder | Joiner | Ranker):
+            self._untracked_oversized += sum(failure.is_oversized for failure in failures[earlier_failures:])
         return changes
 
     def _read_again(self, node: Node) -> Iterator[pa.Table] | None:

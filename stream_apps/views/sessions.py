@@ -1,5 +1,6 @@
 """Runs statements over Arrow tables on one connection to DuckDB, under the limits of the memory meter."""
 
+import logging
 import re
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -9,14 +10,17 @@ from typing import Any
 import duckdb
 import pyarrow as pa
 
-from fluvial.stream_apps.views.plan.memory_meter import Limits, enforce_limits
-from fluvial.stream_apps.views.plan.metering import meter_query, meter_result
-from fluvial.stream_apps.views.storage.changes import measure_each_row
+from fluvial.stream_apps.views.plan.memory_meter import MAX_VALUE_BYTES, Limits, enforce_limits
+from fluvial.stream_apps.views.plan.metering import count_copies, meter_query, meter_query_and_copies, meter_result
+from fluvial.stream_apps.views.storage.changes import measure_each_row, measure_rows
+
+log = logging.getLogger(__name__)
 
 # Parsing and binding take a third of the time of a small statement.
 CACHED_STATEMENTS = 512
 # Without a wider row in its input, the number of a statement's rows bounds the size of its result, unless it collects values.
 WIDE_ROW_BYTES = 512
+_BINDING_ERRORS = (duckdb.BinderException, duckdb.ParserException, duckdb.TypeMismatchException)
 _COLLECTING = re.compile(r'\b(list|array_agg|string_agg|group_concat|listagg|histogram)"?\(')
 _VARIABLE_TYPE = re.compile(r"VARCHAR|JSON|BLOB|BIT|MAP|VARIANT|\[")
 
@@ -59,9 +63,10 @@ class Session:
         try:
             # Apart from the execution, so that it does not matter whether the statement is in the cache.
             with enforce_limits(limits):
-                relation = self._bind(statement, ())
-                if _can_have_large_result(statement, inputs, limits):
-                    relation = self._bind(statement, _list_variable_columns(relation))
+                metered = _meter_as_needed(statement, inputs, limits)
+                relation = self._bind(statement, metered, ())
+                if metered != statement or _can_have_large_result(statement, inputs, limits):
+                    relation = self._bind(statement, metered, _list_variable_columns(relation))
             with enforce_limits(limits, sum(map(len, inputs))):
                 result = relation.to_arrow_table()
         finally:
@@ -78,17 +83,30 @@ class Session:
         return slot
 
 
-def _bind(cursor: Any, statement: str, measured_columns: tuple[str, ...]) -> Any:
-    # Metering renames unnamed columns, and nests expressions more deeply. That must not make a valid view lose its rows.
-    with suppress(duckdb.BinderException, duckdb.ParserException):
+def _meter_as_needed(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> str:
+    """Concatenations are common and usually small, so they are only metered if they could exceed the limits."""
+    metered = statement
+    with suppress(duckdb.ParserException):  # too deep for a syntax tree
         metered = meter_query(statement)
+        copies = count_copies(statement)
+        built_bytes = 0 if metered == statement else MAX_VALUE_BYTES
+        if copies > 1 and copies * (built_bytes + sum(map(measure_rows, inputs))) > limits.result_bytes:
+            return meter_query_and_copies(statement)
+    return metered
+
+
+def _bind(cursor: Any, statement: str, metered: str, measured_columns: tuple[str, ...]) -> Any:
+    # Metering nests expressions more deeply. That must not make a valid view lose its rows, so it gets as much as DuckDB accepts.
+    with suppress(*_BINDING_ERRORS):
         return cursor.sql(meter_result(metered, measured_columns) if measured_columns else metered)
-    return cursor.sql(statement)
+    with suppress(*_BINDING_ERRORS):
+        return cursor.sql(meter_query(statement))
+    relation = cursor.sql(statement)
+    log.warning("cannot limit the memory of a statement; divide its view into simpler ones: %.300r", statement)
+    return relation
 
 
 def _can_have_large_result(statement: str, inputs: Sequence[pa.Table], limits: Limits) -> bool:
-    if meter_query(statement) != statement:
-        return True
     if limits.result_rows is None and not limits.is_per_vector:
         return False
     has_wide_row = any(measure_each_row(rows).max(initial=0) > WIDE_ROW_BYTES for rows in inputs)

@@ -78,10 +78,6 @@ class Workspace:
         """The time that the statements of the calling thread have taken."""
         return getattr(self._threads, "cpu_seconds", 0.0)
 
-    def count_fitting_rows(self, row_bytes: int) -> int:
-        """Return the most rows that a refresh can have if it cannot divide them. They are copied while they are sorted."""
-        return self.memory_bytes // 8 // max(row_bytes, 1)
-
     def _run_within_memory(
         self, query: str, inputs: Sequence[pa.Table], types: Mapping[str, str], limits: Limits
     ) -> pa.Table:

@@ -19,6 +19,8 @@ BYTES_PER_REFRESH = 16 << 20
 STATEMENTS_PER_REFRESH = 200
 # A node with more dirty regions postpones none, and keeps only one for each scope.
 MOST_DIRTY_REGIONS = 200_000
+# The memory limit of a view until a mark in its log sets another.
+INITIAL_MEMORY_MB = 1024
 
 
 def count_portion_rows(row_bytes: int) -> int:

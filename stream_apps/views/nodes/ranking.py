@@ -6,18 +6,25 @@ import numpy as np
 import pyarrow as pa
 
 from fluvial.formats.columnar.records import Mask
-from fluvial.stream_apps.views.nodes.portions import count_portion_rows
+from fluvial.stream_apps.views.nodes.portions import BYTES_PER_REFRESH, INITIAL_MEMORY_MB, count_portion_rows
 from fluvial.stream_apps.views.nodes.summaries import Summary
 from fluvial.stream_apps.views.plan.nodes import ID, IDENTITY, POSITION, SCOPE, Leaders, columns_in
-from fluvial.stream_apps.views.storage.cache import ViewResourceError
-from fluvial.stream_apps.views.storage.changes import number_repetitions, numbers_of, take_rows, with_columns
+from fluvial.stream_apps.views.storage.changes import (
+    Failure,
+    measure_each_row,
+    measure_rows,
+    number_repetitions,
+    numbers_of,
+    take_rows,
+    with_columns,
+)
 from fluvial.stream_apps.views.storage.hashing import mix, positions_of
 from fluvial.stream_apps.views.storage.kernels import find_nth_least
 from fluvial.stream_apps.views.storage.pairs import PairIndex
 from fluvial.stream_apps.views.storage.queues import ChangeQueue
 from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, WIDE_ROWS, Store
-from fluvial.stream_apps.views.workspace import MEMORY_HINT, Workspace, select_list
+from fluvial.stream_apps.views.workspace import MEMORY_HINT, Workspace, format_rows, select_list
 
 # The id that a row has in the input. It decides ties, and stands for the row's values, which never change.
 _SOURCE = "__source"
@@ -42,6 +49,11 @@ class Ranker(Summary):
         self._input_columns = [*KEY_COLUMNS, *values]
         self._waiting = ChangeQueue(workspace, self._input_columns)
         self.queues = [self._waiting]
+        self.set_memory(INITIAL_MEMORY_MB)
+
+    def set_memory(self, memory_mb: int) -> None:
+        """Apply a memory limit that the log has set."""
+        self._scope_bytes = max((memory_mb << 20) // 8, 2 * BYTES_PER_REFRESH)
 
     def is_behind(self) -> bool:
         return bool(self._waiting)
@@ -57,8 +69,6 @@ class Ranker(Summary):
         regions = Regions.of_rows(scopes[index.first_rows], numbers_of(changes, POSITION)[index.first_rows])
         costs = self._output.count(regions)[regions.scopes.searchsorted(scopes[index.first_rows])]
         most_rows = count_portion_rows(self._output.row_bytes)
-        if costs.max() > max(2 * most_rows, self._workspace.count_fitting_rows(self._output.row_bytes)):
-            raise ViewResourceError(f"one scope of its step 'top' has {costs.max():,} rows", hint=MEMORY_HINT)
         is_due = (np.cumsum(costs) - costs < most_rows)[index.numbers]
         if not is_due.all():
             self._waiting.put_back(take_rows(changes, ~is_due))
@@ -78,9 +88,29 @@ class Ranker(Summary):
         columns = {
             ID: mix(ids, number_repetitions(ids, sources)),
             _SOURCE: sources,
+            IDENTITY: ranked[IDENTITY],
             **{column: ranked[column] for column in self._ranks},
         }
-        return with_columns(take_rows(rows, numbers), columns).select(previous.schema.names)
+        return with_columns(take_rows(rows, numbers), columns).select([*previous.schema.names, IDENTITY])
+
+    def _limit_scopes(self, rows: pa.Table, failures: list[Failure]) -> pa.Table:
+        """Leave out the last rows of a scope with too many ties. Better rows still displace the others."""
+        ranks = numbers_of(rows, IDENTITY)
+        rows = rows.select(self._output.schema.names)
+        if measure_rows(rows) <= self._scope_bytes:
+            return rows
+        sizes = measure_each_row(rows)
+        _, scope_of_row = np.unique(numbers_of(rows, SCOPE), return_inverse=True)
+        is_fitting = np.ones(len(rows), np.bool_)
+        for scope in np.flatnonzero(np.bincount(scope_of_row, sizes) > self._scope_bytes):
+            members = np.flatnonzero(scope_of_row == scope)
+            members = members[np.lexsort((numbers_of(rows, _SOURCE)[members], ranks[members]))]
+            excess = members[np.cumsum(sizes[members]) > self._scope_bytes]
+            is_fitting[excess] = False
+            [key] = format_rows(self._workspace, take_rows(rows, excess[:1]), self._access.scope, self._types)
+            message = f"a group is too large: its top N leaves out {len(excess):,} rows ({MEMORY_HINT})"
+            failures.append(Failure(message, key, is_oversized=True))
+        return take_rows(rows, is_fitting)
 
     def _find_contenders(self, rows: pa.Table) -> Mask:
         """Return which rows are among the first of their scope by position, or tie with one of these."""

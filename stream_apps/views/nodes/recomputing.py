@@ -13,6 +13,7 @@ from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.nodes.isolation import FailureIsolator
 from fluvial.stream_apps.views.nodes.portions import (
+    INITIAL_MEMORY_MB,
     MOST_DIRTY_REGIONS,
     STATEMENTS_PER_REFRESH,
     count_changes,
@@ -23,6 +24,7 @@ from fluvial.stream_apps.views.nodes.portions import (
 from fluvial.stream_apps.views.nodes.reach import find_affected, find_needed, is_near_in_time
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.memory_meter import (
+    MAX_ITERATIONS,
     MAX_RESULT_BYTES,
     MAX_RESULT_ROWS,
     MAX_VALUE_BYTES,
@@ -61,8 +63,6 @@ from fluvial.stream_apps.views.workspace import MEMORY_HINT, ExpressionError, Wo
 
 # In a backlog, each change pays for reading so many rows. Long scopes wait, so that the total work stays linear.
 READS_PER_CHANGE = 4
-# The memory limit of a view until a mark in its log sets another.
-INITIAL_MEMORY_MB = 1024
 
 
 class Recomputer(StatefulNode):
@@ -314,6 +314,7 @@ class Recomputer(StatefulNode):
             result_bytes=max(self._scope_bytes, MAX_RESULT_BYTES),
             result_rows=self._limit_result_rows(regions, inputs, most_rows),
             database_bytes=3 * self._scope_bytes,
+            iterations=MAX_ITERATIONS + sum(map(len, inputs)) if inputs else MAX_RESULT_ROWS,
             is_per_vector=True,
         )
 

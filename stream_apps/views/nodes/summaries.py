@@ -45,6 +45,11 @@ class Summary(StatefulNode):
     def _combine(self, previous: pa.Table, changes: pa.Table) -> pa.Table:
         """Return what becomes of some output rows through changes with sort keys. How these are cut must not matter."""
 
+    def _limit_scopes(self, rows: pa.Table, failures: list[Failure]) -> pa.Table:
+        """Return the output rows that fit into the memory, and report the others."""
+        del failures
+        return rows
+
     def _take_portion(self, changes: pa.Table | None) -> pa.Table | None:
         """Take new changes, and return those to apply now."""
         return changes
@@ -54,12 +59,12 @@ class Summary(StatefulNode):
         return super().is_dirty or bool(len(self._stale_scopes))
 
     def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
-        del failures, is_backlog  # nothing can fail, and no work is worth postponing
+        del is_backlog  # no work is worth postponing
         changes = self._take_portion(None if inputs[0] is None else self._with_scopes(inputs[0]))
         if changes is None or not len(changes := self._drop_stale(changes)):
             return self._output.empty.select(self._columns)
         old = self._output.read(Regions.of_rows(numbers_of(changes, SCOPE), numbers_of(changes, POSITION)))
-        return self._replace(old, self._combine(old, changes))
+        return self._replace(old, self._limit_scopes(self._combine(old, changes), failures))
 
     def _with_scopes(self, changes: pa.Table) -> pa.Table:
         # A time among the columns of the scope lets reads skip older segments. Other orders are not stored.
@@ -79,12 +84,12 @@ class Summary(StatefulNode):
         """Whether `recompute_stale` is due."""
         return bool(len(self._stale_scopes)) and not any(self.queues)
 
-    def recompute_stale(self, parts: Iterator[pa.Table]) -> pa.Table:
+    def recompute_stale(self, parts: Iterator[pa.Table], failures: list[Failure]) -> pa.Table:
         """Compute the stale scopes from all rows of the input, and return the changes of the output."""
         new = self._output.empty
         for rows in map(self._with_scopes, parts):
             if (is_stale := is_among(numbers_of(rows, SCOPE), self._stale_scopes)).any():
-                new = self._combine(new, take_rows(rows, is_stale))
+                new = self._limit_scopes(self._combine(new, take_rows(rows, is_stale)), failures)
         lasts = np.full(len(self._stale_scopes), LAST)
         old = self._output.read(Regions(self._stale_scopes, -lasts, lasts))
         self._stale_scopes = np.zeros(0, np.int64)

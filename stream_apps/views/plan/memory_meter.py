@@ -20,15 +20,23 @@ MAX_VALUE_BYTES = 64 << 20
 MAX_RESULT_BYTES = 128 << 20
 MAX_RESULT_ROWS = 1 << 22
 MAX_DATABASE_BYTES = 384 << 20
+# A recursive query over tables may take so many iterations, and one more for each row that it reads.
+MAX_ITERATIONS = 100_000
 # DuckDB computes an expression for so many rows at a time.
 VECTOR_ROWS = 2048
 
 # A sort key has about the size of a value of any type. Without the empty text, a short one would be an integer.
-_MACROS = """
+# Every branch must bind for every type, which is why a map is cast to a text first.
+_MACROS = r"""
 CREATE MACRO __bytes(value) AS coalesce(CASE
     WHEN typeof(value) IN ('VARCHAR', 'JSON') THEN strlen(value::VARCHAR)
     ELSE octet_length(create_sort_key(value, 'ASC NULLS LAST', '', 'ASC NULLS LAST'))
 END, 0)::DOUBLE;
+
+CREATE MACRO __item_bytes(value) AS coalesce(list_max(list_transform(CASE
+    WHEN regexp_matches(typeof(value), '(VARCHAR|JSON|BLOB|\]|\))\[\d*\]$') THEN TRY_CAST(value AS VARCHAR[])
+    WHEN typeof(value) LIKE 'MAP(%' THEN map_values(TRY_CAST(value::VARCHAR AS MAP(VARCHAR, VARCHAR)))
+END, lambda __text: strlen(__text))), 0)::DOUBLE;
 
 CREATE MACRO __number(value) AS
 coalesce(TRY_CAST(value AS DOUBLE), epoch(TRY_CAST(value AS TIMESTAMPTZ)), epoch(TRY_CAST(value AS INTERVAL)));
@@ -59,6 +67,7 @@ class Limits:
         result_bytes: the size of its result.
         result_rows: the rows of its result, if it multiplies rows.
         database_bytes: the memory that DuckDB itself counts, such as hash tables. None: what the process has.
+        iterations: those of all its recursive queries together.
         is_per_vector: whether ``value_bytes`` applies to each vector, for input that cannot be divided. Otherwise it applies to
             the sum, so a row that passes with others also passes alone.
     """
@@ -67,6 +76,7 @@ class Limits:
     result_bytes: int = MAX_RESULT_BYTES
     result_rows: int | None = None
     database_bytes: int | None = MAX_DATABASE_BYTES
+    iterations: int = MAX_RESULT_ROWS
     is_per_vector: bool = False
 
     def check_result_bytes(self, size: float) -> None:
@@ -81,7 +91,7 @@ class Limits:
 
 
 DEFAULT_LIMITS = Limits()
-NO_LIMITS = Limits(value_bytes=1 << 62, result_bytes=1 << 62, database_bytes=None)
+NO_LIMITS = Limits(value_bytes=1 << 62, result_bytes=1 << 62, database_bytes=None, iterations=1 << 62)
 
 
 @dataclass(slots=True)
@@ -91,6 +101,7 @@ class _Meter:
     value_bytes: float = 0
     constant_bytes: float = 0
     result_bytes: float = 0
+    iterations: int = 0
     has_failed: bool = False
 
     def add(self, size: float, allocation: Allocation) -> None:
@@ -105,6 +116,8 @@ class _Meter:
 
     def check(self) -> None:
         self.limits.check_result_bytes(self.result_bytes)
+        if self.iterations > self.limits.iterations:
+            raise LimitExceededError(f"its WITH RECURSIVE takes more than {self.limits.iterations:,} iterations")
         if self.value_bytes + self.constant_bytes > self.limits.value_bytes:
             raise LimitExceededError(f"its expressions need more than {self.limits.value_bytes >> 20:,} MB")
 
@@ -135,7 +148,17 @@ def install_meter(database: Any) -> None:
     database.create_function("__reserve", _reserve, parameters, "BOOLEAN", type="arrow")
     # With side effects, it sees every row even if all are equal. But TRY accepts no such function.
     database.create_function("__reserve_each", _reserve, parameters, "BOOLEAN", type="arrow", side_effects=True)
+    database.create_function("__count_iteration", _count_iteration, [], "BOOLEAN", side_effects=True)
     database.execute(_MACROS).fetchall()
+
+
+def _count_iteration() -> bool:
+    meter: _Meter = _thread.meter
+    meter.iterations += 1
+    if meter.iterations > meter.limits.iterations:
+        meter.has_failed = True
+        meter.check()
+    return True
 
 
 def _reserve(sizes: pa.ChunkedArray, allocations: pa.ChunkedArray, _varying: pa.ChunkedArray) -> pa.Array:

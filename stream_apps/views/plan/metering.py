@@ -7,6 +7,7 @@ they are.
 """
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
@@ -15,7 +16,7 @@ from typing import Any
 import duckdb
 
 from fluvial.stream_apps.views.plan.from_clause import macro_arguments
-from fluvial.stream_apps.views.plan.memory_meter import VECTOR_ROWS, Allocation
+from fluvial.stream_apps.views.plan.memory_meter import MAX_VALUE_BYTES, VECTOR_ROWS, Allocation
 from fluvial.stream_apps.views.plan.syntax import (
     Tree,
     arguments_of,
@@ -33,8 +34,8 @@ from fluvial.stream_apps.views.plan.syntax import (
     walk,
 )
 from fluvial.stream_apps.views.plan.value_sizes import (
+    COPY_FORMULAS,
     ITEM_BYTES,
-    RECURSION_FORMULAS,
     SCALAR_FORMULAS,
     SMALL_BYTES,
     TABLE_FORMULAS,
@@ -43,6 +44,7 @@ from fluvial.stream_apps.views.plan.value_sizes import (
 )
 
 _KEYWORDS = re.compile(rf"\b({'|'.join([*SCALAR_FORMULAS, *TABLE_FORMULAS])}|lambda|for|recursive)\b", re.I)
+_COPY_KEYWORDS = re.compile("|".join(map(re.escape, [*COPY_FORMULAS, "["])), re.I)
 _LIST_LOOP = re.compile(r"(list_|array_)?(transform|apply|filter|reduce)")
 # These look at a value, or take a part of it, without copying all of it.
 _READER = re.compile(
@@ -54,6 +56,9 @@ _READER = re.compile(
 # These copy a part of a value, which is usually small. It is measured after each vector, so only the first needs an estimate.
 _SLICER = re.compile(r"(list|array)_slice|substr|substring|left|right|split_part")
 _SLICE_COPIES = VECTOR_ROWS // 8
+# These readers return an item of a list or map. It counts like a slice if one vector of its copies would exceed the limit.
+_ITEM_READER = re.compile(r"(list|array|map)_(extract\w*|element|aggr|aggregate|min|max|first|last|median)|element_at")
+_LARGE_ITEM_BYTES = MAX_VALUE_BYTES // VECTOR_ROWS
 # DuckDB prints trees of up to 256 levels.
 _PRINTED_LEVELS = 128
 _SCHEMAS = ("main", "system", "pg_catalog")
@@ -62,9 +67,32 @@ _SCHEMAS = ("main", "system", "pg_catalog")
 @lru_cache(4096)
 def meter_query(query: str) -> str:
     """Return a valid query with the same result, which must run under `enforce_limits` unless it is the same text."""
-    if not _KEYWORDS.search(query):
-        return query
-    tree = _Rewriter(SCALAR_FORMULAS).visit(parse_query(query))
+    return _meter(query, SCALAR_FORMULAS) if _KEYWORDS.search(query) else query
+
+
+@lru_cache(4096)
+def meter_query_and_copies(query: str) -> str:
+    """Like `meter_query`, but also count concatenations. `count_copies` tells whether these can matter."""
+    return _meter(query, SCALAR_FORMULAS | COPY_FORMULAS)
+
+
+@lru_cache(4096)
+def count_copies(query: str) -> int:
+    """Return about how often the concatenations of a query can copy one value: 3 for ``concat(a, a, b, a)``."""
+    if not _COPY_KEYWORDS.search(query):
+        return 1
+    copies = 1
+    for select in walk(parse_query(query)):
+        if select.get("type") == "SELECT_NODE":
+            calls = [part for part in walk(select | {"cte_map": None}) if function_of(part) in COPY_FORMULAS]
+            mentions = Counter(part["column_names"][-1] for part in walk(calls) if part.get("class") == "COLUMN_REF")
+            # One query may copy what another has copied.
+            copies *= max(mentions.values(), default=1)
+    return copies
+
+
+def _meter(query: str, formulas: Mapping[str, Formula]) -> str:
+    tree = _Rewriter(formulas).visit(parse_query(query))
     try:
         return _print_deep(tree) if _is_metered(tree) else query
     except duckdb.SerializationException:  # its subqueries alone are at DuckDB's limit of nesting
@@ -102,14 +130,18 @@ class _Rewriter:
         if not isinstance(tree, dict):
             return tree
         if tree.get("type") == "RECURSIVE_CTE_NODE":
-            return replace(self, formulas=SCALAR_FORMULAS | RECURSION_FORMULAS)._visit_children(tree)
+            return _meter_iterations(replace(self, formulas=SCALAR_FORMULAS | COPY_FORMULAS)._visit_children(tree))
+        if tree.get("type") == "SELECT_NODE":
+            select = self._visit_children(tree)
+            return select | {"select_list": list(map(_keep_name, tree["select_list"], select["select_list"]))}
         if tree.get("type") == "TABLE_FUNCTION":
             return tree | {"function": self._meter_table_function(self._visit_children(tree["function"]))}
         tree = _unchain(tree)
         if _is_list_loop(tree):
             return self._meter_loop(tree)
-        formula = self.formulas.get(function_of(tree))
-        if formula is None or not _is_constant(tree):  # the parts of a constant are checked when the view is declared
+        formula = None if _has_unpacked_arguments(tree) else self.formulas.get(function_of(tree))
+        # The parts of a constant are checked when the view is declared.
+        if function_of(tree) not in SCALAR_FORMULAS or not _is_constant(tree):
             tree = self._visit_children(tree)
         if formula and (arguments := arguments_of(tree)) and (size := formula(arguments)):
             call = _with_arguments(tree, [reference(f"__a{number}") for number in range(len(arguments))])
@@ -148,11 +180,18 @@ class _Rewriter:
                     columns.append(column)
                     copies = f"least(len(__a0), {_SLICE_COPIES})" if _SLICER.fullmatch(reader) else "len(__a0)"
                     size += f" + {copies} * __bytes(__a{len(columns)})"
+                elif _ITEM_READER.fullmatch(reader) and self._is_own_column(column):
+                    columns.append(column)
+                    size += f" + {_measure_item_copies(function, f'__a{len(columns)}')}"
             # Even a short list is reported: that tells the meter that the previous vector is freed.
             items = self._reserve(size, reference("__a0"), [items, *columns], free_bytes=0)
             if not function_of(call).endswith("filter"):
                 body = inner._reserve("__bytes(__a0)", reference("__a0"), [body])
         return _with_arguments(call, [items, function | {"expr": body}, *self.visit(others)])
+
+    def _is_own_column(self, column: Tree) -> bool:
+        """Return whether no surrounding loop has measured a column already, which is cheaper there."""
+        return self.item is None or _root_name_of(column) == _root_name_of(self.item)
 
     def _reserve(self, size: str, value: Tree, arguments: Sequence[Tree], free_bytes: int = SMALL_BYTES) -> Tree:
         """Return an expression that reserves ``size``, and then computes ``value``. In both, ``__a0`` is the first argument."""
@@ -175,6 +214,32 @@ class _Rewriter:
         names = ", ".join(parameters)
         call = parse_expression(f"invoke(lambda {names}: NULL, {names})")
         return _with_arguments(call, [arguments_of(call)[0] | {"expr": guarded}, *parameters.values()])
+
+
+def _measure_item_copies(function: Tree, collection: str) -> str:
+    """Return the formula for the copies that a lambda over ``__a0`` can make of the largest item of another list or map."""
+    copies = _SLICE_COPIES if find(function, _is_list_loop) else f"least(len(__a0), {_SLICE_COPIES})"
+    return f"{copies} * greatest(__item_bytes({collection}) - {_LARGE_ITEM_BYTES}, 0)"
+
+
+def _meter_iterations(recursion: Tree) -> Tree:
+    # As a subquery, it is called once for each iteration instead of each row.
+    step = parse_query("FROM (SELECT 1) WHERE (SELECT __count_iteration())")
+    source = step["from_table"]
+    subquery = source["subquery"] | {"node": recursion["right"]}
+    return recursion | {"right": step | {"from_table": source | {"subquery": subquery}}}
+
+
+def _keep_name(original: Tree, metered: Tree) -> Tree:
+    """A column without an alias is named after its expression, and other queries may use that name."""
+    if original["alias"] or not _is_metered(metered) or find(original, lambda part: part["class"] == "STAR"):
+        return metered
+    return metered | {"alias": print_expression(original)}
+
+
+def _has_unpacked_arguments(call: Tree) -> bool:
+    """Only the binder knows which arguments ``*COLUMNS(…)`` stands for."""
+    return bool(function_of(call)) and any(argument["type"] == "OPERATOR_UNPACK" for argument in arguments_of(call))
 
 
 def _print_deep(tree: Tree) -> str:
@@ -228,7 +293,7 @@ def _parameters_of(function: Tree) -> list[Tree]:
 
 
 def _is_metered(tree: Any) -> bool:
-    return any(function_of(part) == "__reserve" for part in walk(tree))
+    return any(function_of(part) in ("__reserve", "__count_iteration") for part in walk(tree))
 
 
 def _reads_rows(expression: Tree) -> bool:
@@ -244,6 +309,15 @@ def _can_repeat(expression: Tree) -> bool:
     return expression["class"] == "COLUMN_REF" or (_is_constant(expression) and not find(expression, _is_lambda))
 
 
+def _root_name_of(expression: Tree) -> str | None:
+    """Return the name of the column that an expression is, or of which it is a field."""
+    if expression.get("type") == "STRUCT_EXTRACT":
+        return _root_name_of(expression["children"][0])
+    if function_of(expression) == "struct_extract":
+        return _root_name_of(arguments_of(expression)[0])
+    return expression["column_names"][0].lower() if expression.get("class") == "COLUMN_REF" else None
+
+
 def _find_free_columns(tree: Any, bound: frozenset[str] = frozenset(), reader: str = "") -> Iterator[tuple[Tree, str]]:
     """Yield the columns that are no parameters of lambdas in a tree, each with the function or operator that reads it."""
     if isinstance(tree, list):
@@ -251,8 +325,9 @@ def _find_free_columns(tree: Any, bound: frozenset[str] = frozenset(), reader: s
             yield from _find_free_columns(child, bound, reader)
     if not isinstance(tree, dict) or ("class" in tree and _reads_rows(tree)):
         return
-    if tree.get("class") == "COLUMN_REF" and tree["column_names"][0].lower() not in bound:
+    if (name := _root_name_of(tree)) and name not in bound:
         yield tree, reader
+        return
     if _is_lambda(tree):
         bound |= {(column_of(parameter) or "").lower() for parameter in _parameters_of(tree)}
     if "class" in tree:

@@ -4,10 +4,11 @@ In a formula, ``__a0`` is the first argument, and so on. `memory_meter` defines 
 """
 
 import re
+from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import count
 
-from fluvial.stream_apps.views.plan.syntax import Tree, function_of, integer_of, walk
+from fluvial.stream_apps.views.plan.syntax import Tree, function_of, integer_of, signature, walk
 
 # Values up to this size are not counted, so most statements never call the meter.
 SMALL_BYTES = 256
@@ -28,7 +29,17 @@ def text_of(expression: Tree) -> str | None:
 
 def measure_arguments(arguments: Sequence[Tree]) -> str:
     """Return the formula for the size of all arguments together."""
-    return " + ".join(f"__bytes(__a{number})" for number in range(len(arguments)))
+    # Measuring a list copies it, so equal arguments are measured once.
+    signatures = list(map(signature, arguments))
+    counts = Counter(map(signatures.index, signatures))
+    sizes = ", ".join(f"{copies} * __bytes(__a{number})" for number, copies in counts.items())
+    # A chain of additions would be nested too deeply for a call with many arguments.
+    return f"list_sum([{sizes}])" if len(counts) > 1 else sizes
+
+
+def _measure_copies(arguments: Sequence[Tree]) -> str | None:
+    reads_column = any(part.get("class") == "COLUMN_REF" for part in walk(list(arguments)))
+    return measure_arguments(arguments) if reads_column else None
 
 
 def _measure_range(arguments: Sequence[Tree]) -> str:
@@ -158,7 +169,11 @@ TABLE_FORMULAS: dict[str, Formula] = {
     **dict.fromkeys(("range", "generate_series"), _measure_range),
     "hop": lambda _: "8 * __number(__a1) / nullif(__number(__a2), 0)",
 }
-# These at most add up their arguments. That only matters in a recursive query, which can double a value in each round.
-RECURSION_FORMULAS: dict[str, Formula] = dict.fromkeys(
-    ("||", "concat", "concat_ws", "list_concat", "list_cat", "array_concat", "array_cat", "flatten"), measure_arguments
-)
+# These at most add up their arguments. That only matters if a statement repeats large values, or is recursive.
+COPY_FORMULAS: dict[str, Formula] = {
+    **dict.fromkeys(
+        ("||", "concat", "concat_ws", "flatten", "list_value", "list_pack", "array_value"), _measure_copies
+    ),
+    **dict.fromkeys(("list_concat", "list_cat", "array_concat", "array_cat", "list_zip", "array_zip"), _measure_copies),
+    **dict.fromkeys(("list_append", "list_prepend", "array_append", "array_prepend"), _measure_copies),
+}

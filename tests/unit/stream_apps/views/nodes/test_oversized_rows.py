@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from fluvial import Declaration
-from fluvial.stream_apps.views.nodes import joining, map_queue, portions
+from fluvial.stream_apps.views.nodes import joining, map_queue, portions, ranking, recomputing
 from fluvial.testing import run, simulate
 from support.dataflows import START, Partitions, assert_same_rows, plan, rows_by_sql
 
@@ -170,3 +170,60 @@ def test_group_that_does_not_fit_comes_back(monkeypatch, remedy):
         set_memory(partitions, 256)
     assert_equals_sql(partitions, orders=[*ORDERS, large])
     assert count_oversized(partitions) == 0
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "value",
+    [
+        f"list_concat({', '.join(['range(n)'] * 10)})",
+        f"concat({', '.join(['site'] * 200)})",
+        " || ".join(["site"] * 20),
+    ],
+    ids=["built list", "concat", "operator"],
+)
+def test_copies_that_the_query_spells_out(value):
+    partitions = Partitions(plan(f"SELECT meter, len({value}) AS size FROM readings"))
+    short = READINGS[0] | {"site": "a b"}
+    send(partitions, "readings", [short, TYPO | {"n": 1_000_000, "site": "x" * 900_000}])
+    assert_equals_sql(partitions, [short])
+    assert ["typo" in failure.values.values() for failure in partitions.failures] == [True]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "select",
+    [
+        "WITH RECURSIVE r(m, i) AS (SELECT meter, n FROM readings UNION ALL SELECT m, i - 1 FROM r WHERE i > 0) FROM r",
+        """SELECT meter, (WITH RECURSIVE r(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM r WHERE i < n) SELECT sum(i) FROM r)
+        AS total FROM readings""",
+        """SELECT meter, i
+        FROM readings, LATERAL (WITH RECURSIVE r(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM r WHERE i < n) FROM r)""",
+    ],
+    ids=["query", "subquery", "lateral"],
+)
+def test_row_with_too_many_iterations(monkeypatch, select):
+    monkeypatch.setattr(recomputing, "MAX_ITERATIONS", 50)
+    partitions = Partitions(plan(select))
+    send(partitions, "readings", [*READINGS, TYPO | {"n": 1_000}])
+    assert_equals_sql(partitions, READINGS)
+    assert {"typo" in failure.values.values() for failure in partitions.failures} == {True}
+
+
+@pytest.mark.extended
+def test_top_leaves_out_the_ties_that_do_not_fit(monkeypatch):
+    monkeypatch.setattr(ranking, "BYTES_PER_REFRESH", 1_000)
+    select = "SELECT meter, site, n FROM readings QUALIFY rank() OVER (PARTITION BY meter ORDER BY n) <= 2"
+    partitions = Partitions(plan(select))
+    set_memory(partitions, 1)
+    ties = [TYPO | {"site": "x" * 1_000, "t": START + timedelta(seconds=second)} for second in range(1, 201)]
+    readings = [*READINGS, *ties, TYPO | {"n": 1}]
+    send(partitions, "readings", readings)
+    assert 100 < len(partitions.rows) < 200
+    assert ("typo", None, 1) in partitions.rows.values()
+    assert [list(failure.values.values()) for failure in partitions.failures] == [["typo"]]
+    assert count_oversized(partitions)
+
+    runner_up = TYPO | {"n": 2, "t": START + timedelta(hours=1)}
+    send(partitions, "readings", [runner_up])
+    assert_equals_sql(partitions, [*readings, runner_up])

@@ -8,7 +8,7 @@ from fluvial.stream_apps.views.plan.metering import meter_query
 from support.dataflows import reference_database
 
 pytestmark = pytest.mark.extended
-LIMITS = Limits(value_bytes=1 << 20)
+LIMITS = Limits(value_bytes=1 << 20, iterations=100)
 # Each exceeds the limit for this n.
 EXPRESSIONS = {
     "list_sum(range(n))": 200_000,
@@ -84,3 +84,48 @@ def test_ordinary_statement_stays_as_it_is():
     query = """SELECT replace(s, '&', ' and '), lpad(s, 8, '0'), printf('%05.2f', n), format('{}-{}', s, n),
         [lower(tag) FOR tag IN tags], array_to_string(tags, ', '), s -> 'a' FROM events"""
     assert meter_query(query) == query
+
+
+@pytest.mark.parametrize(
+    ("collection", "item"),
+    [
+        ("[repeat(s, n)]", "c[x] || x"),
+        ("[repeat(s, n)]", "[list_max(c) FOR y IN [x]]"),
+        ("[range(n)]", "c[1]"),
+        ("MAP {1: repeat(s, n)}", "c[x]"),
+        ("{'a': repeat(s, n)}", "(c).a || x"),
+    ],
+)
+def test_copies_of_a_large_item_count_before_they_are_built(collection, item):
+    query = f"SELECT [hash({item}) FOR x IN range(100)] FROM (SELECT {collection} AS c FROM events)"
+    assert compute(meter_query(query), [1, None, 12]) == compute(query, [1, None, 12])
+    with pytest.raises(LimitExceededError):
+        compute(meter_query(query), [50_000])
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        'SELECT "repeat(s, n)" FROM (SELECT repeat(s, n) FROM events)',
+        "SELECT to_json(texts) FROM (SELECT repeat(s, n) FROM events) AS texts",
+        "SELECT repeat(s, n), format('{:300}', *COLUMNS('s')) FROM events",
+    ],
+)
+def test_names_of_columns_stay(query):
+    assert compute(meter_query(query), [2]) == compute(query, [2])
+    with pytest.raises(LimitExceededError):
+        compute(meter_query(query), [1_000_000])
+
+
+@pytest.mark.parametrize("value", ["s", "(n, s)", "to_json([s])", "[s]::VARCHAR[1]", "[s]::VARIANT", "MAP {1: [s]}"])
+def test_lambda_can_index_any_type(value):
+    query = f"SELECT [concat(c[1]::VARCHAR, x) FOR x IN [1]] FROM (SELECT {value} AS c FROM events)"
+    assert compute(meter_query(query), [1]) == compute(query, [1])
+
+
+def test_recursion_counts_iterations_and_not_rows():
+    query = meter_query("""WITH RECURSIVE r(i) AS (SELECT n FROM events UNION ALL SELECT i - 1 FROM r WHERE i > 0)
+        SELECT count(*) AS n FROM r""")
+    assert compute(query, [49] * 5_000).to_pylist() == [{"n": 250_000}]
+    with pytest.raises(LimitExceededError, match="more than 100 iterations"):
+        compute(query, [200])
