@@ -67,6 +67,10 @@ class KeyIndex:
             yield record
         self._partitions.update(indexes)
 
+    def list_known_records(self) -> list[StoredRecord]:
+        """Return the records that the reads so far have shown, without another read. Safe in any thread."""
+        return [record for index in self._partitions.copy().values() for record in index.records.copy().values()]
+
     async def read(self, partitions: Collection[int]) -> dict[int, RecordsByKey]:
         """Return the records of partitions, perhaps with some deleted ones."""
         async with self._turn:
@@ -88,11 +92,16 @@ class KeyIndex:
             indexes = {number: self._partitions.setdefault(number, _PartitionIndex()) for number in partitions}
             for record in self._read({number: (index.next_offset, None) for number, index in indexes.items()}):
                 indexes[record.partition].add(record)
+            records = {number: index.records.copy() for number, index in indexes.items()}
             for number, index in indexes.items():
                 index.reads += 1
                 if number in exact_partitions or index.reads % READS_PER_EXACT_READ == 0:
                     self._drop_missed_deletions(number, index)
-            return {number: index.records.copy() for number, index in indexes.items()}
+            for number in exact_partitions:
+                # Both passes count: a slow second one can miss a tombstone that the first has read.
+                second_pass = indexes[number].records
+                records[number] = {key: record for key, record in second_pass.items() if key in records[number]}
+            return records
 
     def _drop_missed_deletions(self, partition: int, index: _PartitionIndex) -> None:
         """Read a partition again. Kafka removes a record before its tombstone, so a missed deletion shows now."""
