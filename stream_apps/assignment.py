@@ -12,6 +12,7 @@ from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.moved_sources import require_same_sources
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.rebuilds import seed_name
@@ -59,7 +60,7 @@ class Assignment:
     async def update(self, tps: frozenset[TP]) -> None:
         """Restore the partitions that are new."""
         new = [tp for tp in tps if tp not in self.states and tp.topic in self.factory.plans]
-        groups = self.checkpoints.store.load_in_groups([self.checkpoints.id_of(tp) for tp in new])
+        groups = self._load_groups(new)
         lacks_checkpoints = False
         while group := await self._load_next(groups) if new else None:
             lacks_checkpoints |= any(snapshot is None for snapshot in group.values())
@@ -72,6 +73,12 @@ class Assignment:
         for topic in sorted({tp.topic for tp in new}):
             starts = {tp.partition: self.states[tp].stage.live_offset for tp in new if tp.topic == topic}
             log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
+
+    def _load_groups(self, tps: list[TP]) -> Iterator[_Snapshots]:
+        """Yield the checkpoints of some partitions, and then check those of other topics that were read with them. Blocking."""
+        store = self.checkpoints.store
+        yield from store.load_in_groups([self.checkpoints.id_of(tp) for tp in tps])
+        require_same_sources(self.factory.plans, self.factory.deployment, store.list_known_manifests())
 
     async def _load_next(self, groups: Iterator[_Snapshots]) -> _Snapshots:
         if self._loads:

@@ -37,7 +37,7 @@ from numpy.typing import NDArray
 
 from fluvial.diagnostics import failpoints
 from fluvial.errors import CheckpointError, PublishError, TransportError
-from fluvial.settings import KafkaSettings
+from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
     StoredArray,
@@ -61,6 +61,7 @@ from fluvial.stream_apps.checkpoints.segments import (
     write_keys,
 )
 from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable, blocks_of
+from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
 
@@ -225,6 +226,17 @@ def scan(
     return found
 
 
+def group_by_place(records: Iterable[StoredRecord]) -> list[StoredCheckpoints]:
+    """Return the checkpoints of all places among some records."""
+    checkpoints: dict[StateId, StoredCheckpoints] = {}
+    for record in records:
+        match record.key.decode(errors="replace").split("|"):
+            case [topic, partition, generation, writer, part] if partition.isdecimal() and generation.isdecimal():
+                place = StateId(topic, int(partition), int(generation))
+                checkpoints.setdefault(place, StoredCheckpoints(place)).take(writer, part, record)
+    return list(checkpoints.values())
+
+
 def read_snapshots(
     read: ReadTopic,
     at: Mapping[StateId, int],
@@ -362,6 +374,17 @@ def read_topic(kafka: KafkaSettings, topic: str, spans: Mapping[int, tuple[int, 
             yield StoredRecord(partition, record.offset, record.key or b"", record.value)
     except TransportError as e:
         raise CheckpointError(e.message, hint=f"run `fluvial init`; {e.hint}") from None
+
+
+def read_all_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
+    """Return the checkpoints of all topics, also of those that are no longer declared. Blocking.
+
+    Raises:
+        TransportError, CheckpointError: Kafka does not answer.
+    """
+    name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
+    partitions = range(KafkaAdmin.connect(settings.kafka).partition_counts().get(name, 0))
+    return group_by_place(read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))))
 
 
 class CheckpointFollower:
@@ -703,6 +726,11 @@ class CheckpointStore:
             if not scanned:
                 return stored, loaded
         raise contested_error(next(iter(scanned)))
+
+    def list_known_manifests(self) -> dict[StateId, Manifest]:
+        """Return the newest manifests of all topics, in the partitions that loads have read. Blocking."""
+        checkpoints = group_by_place(self._index.list_known_records())
+        return {stored.place: newest.manifest for stored in checkpoints for newest in stored.complete()[:1]}
 
     def ledgers(self, places: Iterable[StateId]) -> dict[StateId, tuple[int, Mapping[str, Mapping[str, int]]]]:
         """Return the covered offset and the ledger of the newest checkpoint, by place. Blocking."""

@@ -9,10 +9,9 @@ import pyarrow.parquet as pq
 import pytest
 from confluent_kafka import TopicPartition
 
-from fluvial.operations.rebuild.deployed import _read_checkpoints
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.segments import segment_topic
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_topic
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_checkpoints, read_topic
 from fluvial.transport.admin import admin_client
 from support.browsing import served_api
 from support.commands import Commands, environment
@@ -147,7 +146,7 @@ def test_idle_partitions_delete_their_former_checkpoints_and_segments(cluster_se
             pieces = {record.key: record.value for record in read_topic(kafka, topic, {0: (0, None), 1: (0, None)})}
             checkpoints = {
                 (stored.place, checkpoint.manifest.next_offset)
-                for stored in _read_checkpoints(views.settings)
+                for stored in read_all_checkpoints(views.settings)
                 for checkpoint in stored.complete()
             }
             return {key for key, value in pieces.items() if value}, checkpoints

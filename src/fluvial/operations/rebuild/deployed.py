@@ -9,10 +9,10 @@ from fluvial.operations.rebuild import ChangeError
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import Log, read_logs
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, StoredCheckpoints, checkpoint_topic, read_topic
+from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, checkpoint_topic, read_all_checkpoints
 from fluvial.stream_apps.left_out import IS_LEFT_OUT, add_owners
 from fluvial.stream_apps.rebuilds import seed_name
-from fluvial.transport.admin import KafkaAdmin, partition_counts
+from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.messages import write_records
 
@@ -110,7 +110,7 @@ def read_deployed(settings: Settings, topics: Iterable[str]) -> Deployed:
     deployment = read_deployment(settings)
     complete = {
         stored.place: newest[0].manifest
-        for stored in _read_checkpoints(settings)
+        for stored in read_all_checkpoints(settings)
         if not stored.place.topic.endswith(seed_name("")) and (newest := stored.complete())
     }
     checkpointed = max((place.generation for place in complete), default=0)
@@ -135,23 +135,10 @@ def delete_checkpoints(settings: Settings, topics: Sequence[str]) -> None:
     name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
     count = partition_counts(settings.kafka, {name})[name]
     tombstones: dict[int, dict[str, bytes | None]] = {}
-    for stored in _read_checkpoints(settings):
+    for stored in read_all_checkpoints(settings):
         if stored.place.topic in topics:
             tombstones.setdefault(stored.place.partition % count, {}).update(
                 {key.decode(): None for key in stored.keys}
             )
     for partition, values in tombstones.items():
         write_records(settings.kafka, name, values, partition)
-
-
-def _read_checkpoints(settings: Settings) -> list[StoredCheckpoints]:
-    """Return the checkpoints of all topics, also of those that are no longer declared."""
-    name = settings.kafka.topic(checkpoint_topic(settings.worker.group))
-    partitions = range(KafkaAdmin.connect(settings.kafka).partition_counts().get(name, 0))
-    checkpoints: dict[StateId, StoredCheckpoints] = {}
-    for record in read_topic(settings.kafka, name, dict.fromkeys(partitions, (0, None))):
-        match record.key.decode(errors="replace").split("|"):
-            case [topic, partition, generation, writer, part] if partition.isdecimal() and generation.isdecimal():
-                place = StateId(topic, int(partition), int(generation))
-                checkpoints.setdefault(place, StoredCheckpoints(place)).take(writer, part, record)
-    return list(checkpoints.values())
