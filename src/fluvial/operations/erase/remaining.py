@@ -10,6 +10,8 @@ from fluvial.transport.admin import KafkaAdmin
 # Kafka's default, for services that do not show the setting.
 SEGMENT_MS = 7 * 86_400_000
 UNTIL_REPROCESSING = "a rebuild (`fluvial apply --rebuild …`), and the next compaction"
+UNTIL_REDECLARED = f"their pipelines are declared again, {UNTIL_REPROCESSING}"
+INDEFINITELY = "indefinitely: the topic has no retention"
 UNTIL_DELETED = "you delete these files"
 UNTIL_COMPACTION = "its next compaction, about a day after the erasure; in the memory of workers, their restart"
 
@@ -45,7 +47,7 @@ def deletion_date(config: Mapping[str, str | None], published_ms: int) -> str:
     """Return the latest date on which a topic with these settings still has a record."""
     retention_ms = int(config.get("retention.ms") or -1)
     if retention_ms < 0 or "delete" not in (config.get("cleanup.policy") or "delete"):
-        return "indefinitely: the topic has no retention"
+        return INDEFINITELY
     # Kafka deletes whole segments, when their last record is old enough.
     return date_text(published_ms + retention_ms + int(config.get("segment.ms") or SEGMENT_MS))
 

@@ -17,7 +17,9 @@ from fluvial.formats.avro.registry import Registry
 from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.operations.erase.archives import find_missing_archives, list_archives
 from fluvial.operations.erase.remaining import (
+    INDEFINITELY,
     UNTIL_COMPACTION,
+    UNTIL_REDECLARED,
     UNTIL_REPROCESSING,
     Found,
     Remaining,
@@ -26,6 +28,7 @@ from fluvial.operations.erase.remaining import (
 )
 from fluvial.operations.erase.tables import ExpectedRows, SubjectTables, TableRows
 from fluvial.operations.erase.topics import RecordMatcher, Subject, searched_topics, upstream_topics
+from fluvial.plan.digests import SELECT_OF
 from fluvial.plan.graph import Catalog
 from fluvial.producers.convert.privacy import stored_ids
 from fluvial.producers.external.erased_ids import store_erased_ids
@@ -39,7 +42,7 @@ from fluvial.storage.archive.erasing import count_archived, erase_archived
 from fluvial.storage.archive.reader import Place
 from fluvial.storage.cassandra import DRIVER_ERRORS, cassandra_errors, connected
 from fluvial.storage.log.sources import TopicSource
-from fluvial.stream_apps.checkpoints.store import checkpoint_topic
+from fluvial.stream_apps.checkpoints.store import checkpoint_topic, read_all_checkpoints
 from fluvial.stream_apps.pipelines.erasure import AggregateErasure
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
 from fluvial.stream_apps.views.erase.run import ViewErasure
@@ -218,12 +221,14 @@ class Erasure:
         for name in self._aggregates.list_topics():
             if name in self._existing_topics:
                 published_ms[name] = now_ms + open_ms
-        checkpoints = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
         return [
-            *remaining_in_topics(self._settings.kafka, published_ms),
+            # If a changing table still has a retention, the next start of a worker removes that.
+            *(
+                replace(one, until=INDEFINITELY) if one.place in self._catalog.changing_topics else one
+                for one in remaining_in_topics(self._settings.kafka, published_ms)
+            ),
             *(Remaining(topic.name, UNTIL_COMPACTION) for topic in with_id if topic.lookup_field),
-            # They keep the names of keys after all records have expired, so nothing shows that they do not have the id.
-            *([Remaining(checkpoints, UNTIL_REPROCESSING)] if self._catalog.pipelines else []),
+            *self._list_checkpoints_of_pipelines(),
             *(one for one in dict.fromkeys(self._views.remaining(now_ms)) if one.place not in published_ms),
             *self._aggregates.remaining(),
             *find_missing_archives(self._archives),
@@ -233,6 +238,19 @@ class Erasure:
                 if topic.source is not None and topic.name in self._topics_with_id
             ),
         ]
+
+    def _list_checkpoints_of_pipelines(self) -> list[Remaining]:
+        """They keep the names of keys after all records have expired, so nothing shows that they do not have the id."""
+        topic = self._settings.kafka.topic(checkpoint_topic(self._settings.worker.group))
+        if self._catalog.pipelines:
+            return [Remaining(topic, UNTIL_REPROCESSING)]
+        has_pipelines = any(
+            SELECT_OF + name not in stored.manifest.values.get("declared", {}).get(name, {})
+            for checkpoints in read_all_checkpoints(self._settings)
+            for stored in checkpoints.complete()
+            for name in stored.manifest.values["components"]
+        )
+        return [Remaining(topic, UNTIL_REDECLARED)] if has_pipelines else []
 
     def repeat_after(self) -> str | None:
         """Return the date after which to erase again, if windows that are open can lead to records that nothing ignores."""

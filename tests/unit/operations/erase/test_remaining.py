@@ -1,0 +1,34 @@
+"""What an erasure lists although the declarations or the current settings of topics do not show it."""
+
+from unittest import mock
+
+import pytest
+
+from fluvial import Declaration
+from fluvial.operations.erase import Erasure, remaining, run
+from fluvial.plan.graph import Catalog
+from fluvial.settings import Settings
+from support.stages import Stages
+
+SQL = """
+CREATE TABLE customers (name VARCHAR PRIMARY KEY, city VARCHAR);
+CREATE MATERIALIZED VIEW cities AS SELECT name, city FROM customers;
+"""
+
+
+@pytest.mark.parametrize("left_out_pipelines", [[], ["visits"]])
+def test_changing_tables_and_left_out_pipelines_are_listed(left_out_pipelines, monkeypatch):
+    declaration = Declaration.from_sql(SQL)
+    snapshot = Stages(declaration).new("customers").state()
+    snapshot["components"] |= {name: {} for name in left_out_pipelines}
+    checkpoints = mock.Mock(complete=lambda: [mock.Mock(manifest=mock.Mock(values=snapshot))])
+    monkeypatch.setattr(run, "read_all_checkpoints", lambda settings: [checkpoints])
+    admin = mock.Mock(topic_config=lambda topic: {"retention.ms": "604800000"})  # as 0.3 has created it
+    monkeypatch.setattr(remaining.KafkaAdmin, "connect", lambda kafka: admin)
+    erasure = Erasure(Settings(), Catalog([declaration]), "name", "ada")
+    erasure._topics_with_id.add("customers")
+
+    until_by_place = {one.place: one.until for one in erasure.remaining()}
+
+    assert until_by_place.pop("customers").startswith("indefinitely")
+    assert list(until_by_place.values()) == [remaining.UNTIL_REDECLARED] * len(left_out_pipelines)
