@@ -22,7 +22,7 @@ from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.plan.graph import Catalog
 from fluvial.run.applying import Application
 from fluvial.run.erasing import wait_for_views
-from fluvial.sinks.tables import view_target
+from fluvial.sinks.tables import declared_target
 from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.testing.cassandra import python_value
 from fluvial.testing.inputs import encode_rows
@@ -302,7 +302,7 @@ class OperatedViews(SimulatedDeployment):
     def _install(self, file: SqlFile) -> None:
         self.deployment = declare(write_sql(file))
         self.catalog = self.deployment.catalog
-        self.written = {view.result_topic: view_target(view.layout) for view in self.catalog.views}
+        self.written = {result.result_topic: declared_target(result) for result in self.catalog.select_results()}
         self._result_topics.update(self.written)
 
     async def _apply(self, file: SqlFile, options: PlanOptions | None = None) -> None:
