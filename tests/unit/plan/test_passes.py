@@ -8,10 +8,11 @@ import pytest
 
 from fluvial import AlertRule, Pipeline, Rekey, Silence, Tumbling, testing
 from fluvial.errors import PipelineError
-from fluvial.plan import passes, planner, plans
+from fluvial.plan import planner, plans
 from fluvial.plan.drafts import Placement
 from fluvial.plan.graph import Catalog
 from fluvial.plan.steps import Step
+from fluvial.stream_apps.pipelines.plan import passes as pipeline_passes
 from fluvial.stream_apps.pipelines.plan.fingerprints import rekey_fingerprint
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.steps import (
@@ -22,6 +23,7 @@ from fluvial.stream_apps.pipelines.plan.steps import (
     JoinStep,
     WindowStep,
 )
+from fluvial.stream_apps.views.plan import passes as view_passes
 from support.joins import HOUR, ORDERS, PAYMENTS, START, STORE_HOUR, UNPAID, declare
 
 STORES = Pipeline(ORDERS, key="store", window=Tumbling(HOUR), table="stores")
@@ -106,7 +108,8 @@ def test_copies_of_copies_are_refused():
 
 def test_each_file_is_a_listed_pass_that_shows_its_input_and_output():
     listed = {*planner.GRAPH_PASSES, *planner.PIPELINE_PASSES, *planner.STEP_PASSES} - {planner.plan_pipelines}
-    assert {run.__name__ for run in listed} == {module.name for module in pkgutil.iter_modules(passes.__path__)}
+    folders = [*pipeline_passes.__path__, *view_passes.__path__]
+    assert {run.__name__ for run in listed} == {module.name for module in pkgutil.iter_modules(folders)}
     for run in listed:
         assert "\nInput: " in inspect.getmodule(run).__doc__
         assert "\nOutput: " in inspect.getmodule(run).__doc__
