@@ -17,6 +17,7 @@ from fluvial.stream_apps.left_out import IS_LEFT_OUT
 from fluvial.stream_apps.views.plan.planned import PlannedView
 from fluvial.transport.admin import KafkaAdmin, partitions_of
 from fluvial.transport.deployment import AcceptedLoss, Rebuild, read_deployment
+from fluvial.transport.groups import GroupProgress
 from fluvial.transport.offsets import PartitionId
 from fluvial.transport.sink_gaps import read_sink_gaps
 
@@ -71,7 +72,7 @@ def find_incomplete_views(
         lacks += [gap.description for gap in copier_gaps if gap.topic in view.table_topics.values()]
         lacks += describe_worker_gaps(view.name, generation, manifests)
         if rebuild is None or rebuild.status == "done":
-            lacks += _describe_unread_records(view, rebuild, manifests, first_offsets)
+            lacks += _describe_unread_records(settings, view, rebuild, manifests, first_offsets)
         if sink_gaps.get(view.result_topic) == generation:
             lacks.append(f"changes in {view.result_topic} that a sink has skipped")
         if lacks:
@@ -117,6 +118,7 @@ def describe_worker_gaps(view: str, generation: int, manifests: Mapping[StateId,
 
 
 def _describe_unread_records(
+    settings: Settings,
     view: PlannedView,
     rebuild: Rebuild | None,
     manifests: Mapping[StateId, Manifest],
@@ -134,11 +136,12 @@ def _describe_unread_records(
             next_offsets[place.topic, place.partition] = component["next_offset"]
             if not component.get(IS_LEFT_OUT):
                 running_partitions.add((place.topic, place.partition))
-    shortened_topics = {
-        partition[0]
-        for partition, first_offset in first_offsets.items()
-        if partition not in running_partitions and next_offsets.get(partition, 0) < first_offset
-    }
+    overtaken = {partition for partition, first in first_offsets.items() if next_offsets.get(partition, 0) < first}
+    # If workers have stopped reading a whole topic, no checkpoint calls the view left out. Their committed offsets show it.
+    if doubtful_topics := {topic for topic, _ in overtaken & running_partitions}:
+        positions = GroupProgress(settings.kafka).positions(settings.worker.group, doubtful_topics)
+        overtaken -= running_partitions & {(at.topic, at.partition) for at in positions if at.committed >= at.begin}
+    shortened_topics = {topic for topic, _ in overtaken}
     for topic in view.topics.values():
         if topic in shortened_topics:
             yield f"records of {topic} that Kafka has deleted, without which workers do not run it"
