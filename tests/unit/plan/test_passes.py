@@ -109,7 +109,8 @@ def test_copies_of_copies_are_refused():
 def test_each_file_is_a_listed_pass_that_shows_its_input_and_output():
     listed = {*planner.GRAPH_PASSES, *planner.PIPELINE_PASSES, *planner.STEP_PASSES} - {planner.plan_pipelines}
     folders = [*pipeline_passes.__path__, *view_passes.__path__]
-    assert {run.__name__ for run in listed} == {module.name for module in pkgutil.iter_modules(folders)}
+    names = {module.name for module in pkgutil.iter_modules(folders)}
+    assert {run.__name__ for run in listed} == names | {"collect_tables", "resolve_topics"}  # these serve both engines
     for run in listed:
         assert "\nInput: " in inspect.getmodule(run).__doc__
         assert "\nOutput: " in inspect.getmodule(run).__doc__
