@@ -20,17 +20,7 @@ from fluvial.errors import FluvialError
 from fluvial.formats.avro.encoder import Encoder
 from fluvial.formats.columnar.arrow_columns import spans_from_arrow
 from fluvial.formats.columnar.columns import concat_columns, spans_from_strings
-from fluvial.formats.columnar.records import (
-    F64,
-    I64,
-    U8,
-    Column,
-    Doubles,
-    Longs,
-    Spans,
-    StringLists,
-    take_columns,
-)
+from fluvial.formats.columnar.records import F64, I64, U8, Column, Doubles, Longs, Spans, StringLists, take_columns
 from fluvial.transport.publisher import Delivery, Publisher
 
 READING_INTERVAL_SECONDS = 10.0

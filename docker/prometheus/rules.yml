@@ -89,6 +89,13 @@ groups:
         annotations:
           summary: "View {{ $labels.view }} is {{ $value | humanizeDuration }} behind."
           do: "That is normal in a backfill. Otherwise see what its cost grows with in fluvial explain, or add workers."
+      - alert: FluvialLeftOut
+        expr: sum by (pipeline) (fluvial_worker_left_out_offsets) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.pipeline }} does not run, and is {{ $value }} offsets behind."
+          do: "The log of the worker and fluvial doctor say why. Run it before its records expire, or use fluvial apply --drop-removed."
       - alert: FluvialWatermarkBehind
         expr: max by (topic) (fluvial_event_time_lag_seconds) > 900
         for: 5m

@@ -44,7 +44,7 @@ KeepCopiesOption = Annotated[
     typer.Option("--keep-copies", help="Apply changes of external topics only to records that are not copied yet."),
 ]
 DropRemovedOption = Annotated[
-    bool, typer.Option("--drop-removed", help="Drop the tables of removed pipelines and views.")
+    bool, typer.Option("--drop-removed", help="Drop the tables and the state of removed pipelines and views.")
 ]
 
 

@@ -396,6 +396,21 @@ tests:
       - {eval_time: 7m, alertname: FluvialSplitKeys}
 
   - interval: 30s
+    name: workers go on without a view
+    input_series:
+      - {series: 'fluvial_worker_left_out_offsets{pipeline="trips", instance="a"}', values: '30x20'}
+      - {series: 'fluvial_worker_left_out_offsets{pipeline="trips", instance="b"}', values: '12x20'}
+      - {series: 'fluvial_worker_left_out_offsets{pipeline="totals", instance="a"}', values: '0x20'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: FluvialLeftOut}
+      - eval_time: 6m
+        alertname: FluvialLeftOut
+        exp_alerts:
+          - exp_labels: {severity: warning, pipeline: trips}
+            exp_annotations:
+              summary: "trips does not run, and is 42 offsets behind."
+              do: "The log of the worker and fluvial doctor say why. Run it before its records expire, or use fluvial apply --drop-removed."
+  - interval: 30s
     name: a view is behind on one of its workers
     input_series:
       - {series: 'fluvial_view_lag_seconds{view="trips", instance="a"}', values: '600x20'}
