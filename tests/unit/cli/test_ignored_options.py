@@ -52,8 +52,8 @@ def test_options_without_effect_are_listed(
 ) -> None:
     for name in (
         "sinks.series_catalogue.rebuild_series",
-        "correct.replay.run.ReplayRun",
-        "verify.audit.auditor.Auditor",
+        "stream_apps.pipelines.replay.run.ReplayRun",
+        "operations.audit.auditor.Auditor",
     ):
         monkeypatch.setattr(f"fluvial.{name}", stop)
     monkeypatch.setattr("fluvial.storage.cassandra.connected", lambda *_: contextlib.nullcontext())

@@ -203,10 +203,10 @@ def test_rules_need_a_rebuild_unless_they_are_removed_or_begin_later() -> None:
 
 
 def test_a_removed_pipeline_is_reported_once() -> None:
-    pipelines = Catalog([Declaration(FINE)]).pipelines
+    catalog = Catalog([Declaration(FINE)])
     snapshot = processed(FINE, OTHER)
-    assert removed_pipelines(pipelines, deployed_as(snapshot)) == ["other"]
-    assert removed_pipelines(pipelines, deployed_as(snapshot, other=Rebuild("", 1, "removed"))) == []
+    assert removed_pipelines(catalog, deployed_as(snapshot)) == ["other"]
+    assert removed_pipelines(catalog, deployed_as(snapshot, other=Rebuild("", 1, "removed"))) == []
 
 
 def test_a_rebuild_that_retention_has_overtaken_starts_again() -> None:

@@ -85,12 +85,12 @@ def log(monkeypatch: pytest.MonkeyPatch) -> Log:
     """An in-memory log that the archiver and the comparison read."""
     log = Log(10)
     for module in ("archiver", "comparing"):
-        monkeypatch.setattr(f"fluvial.archive.{module}.LogReader", log)
+        monkeypatch.setattr(f"fluvial.storage.archive.{module}.LogReader", log)
         monkeypatch.setattr(
-            f"fluvial.archive.{module}.partition_counts", lambda _, topics: dict.fromkeys(topics, len(log.ends))
+            f"fluvial.storage.archive.{module}.partition_counts", lambda _, topics: dict.fromkeys(topics, len(log.ends))
         )
-        monkeypatch.setattr(f"fluvial.archive.{module}.read_erased", lambda *_: {})
-        monkeypatch.setattr(f"fluvial.archive.{module}.read_outdated", lambda *_: OffsetBitmaps())
+        monkeypatch.setattr(f"fluvial.storage.archive.{module}.read_erased", lambda *_: {})
+        monkeypatch.setattr(f"fluvial.storage.archive.{module}.read_outdated", lambda *_: OffsetBitmaps())
     monkeypatch.setattr("fluvial.transport.erased.read_erased_rows", lambda *_: ({}, {}))
     monkeypatch.setattr(KafkaAdmin, "connect", lambda _: SimpleNamespace(topic_ids=lambda _: {}))
     return log
