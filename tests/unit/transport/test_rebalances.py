@@ -156,6 +156,12 @@ class Coordinator:
     async def _push_error_to_user(self, error: Exception) -> None:
         self.kept.append(error)
 
+    async def _on_join_complete(self, *_: Any) -> None:
+        pass
+
+    async def _do_rejoin_group(self, _: Any) -> bool:
+        return True
+
 
 @pytest.fixture
 async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[BatchApp, Coordinator]]:
