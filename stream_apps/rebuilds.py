@@ -12,8 +12,11 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.stream_apps.first_offsets import FirstOffsets
 from fluvial.stream_apps.left_out import add_owners, repetition_name
 from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
+from fluvial.stream_apps.shared_state import attach_sources
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
+
+_NO_OFFSETS = np.zeros(0, np.int64)
 
 
 def seed_name(topic: str) -> str:
@@ -32,8 +35,8 @@ def operator_owners(plan: TopicPlan) -> dict[str, str]:
 
 
 def view_generations(plans: Iterable[TopicPlan], deployment: DeploymentRecord) -> dict[str, int]:
-    """Return the generation of each view of some plans."""
-    return {view.name: deployment.generation(view.name) for plan in plans for view in plan.views}
+    """Return the generation of each view and stored table of some plans."""
+    return {name: deployment.generation(name) for plan in plans for name in plan.erasing_steps}
 
 
 class StageRebuilds:
@@ -52,10 +55,10 @@ class StageRebuilds:
         self.deployment = deployment
         self._place = f"{plan.topic}[{partition}]"
         self._partition = partition
-        self._erased = erased.get((plan.topic, partition), np.zeros(0, np.int64))
+        self._erased = erased.get((plan.topic, partition), _NO_OFFSETS)
         self._skipped_by_views = {
-            view.name: (skipped_by_views or {}).get(view.name, NOTHING_ERASED).get((plan.topic, partition))
-            for view in plan.views
+            name: (skipped_by_views or {}).get(name, NOTHING_ERASED).get((plan.topic, partition), _NO_OFFSETS)
+            for name in plan.erasing_steps
         }
         self._owners = operator_owners(plan)
         self._rereading: dict[str, Rebuild] = {
@@ -99,7 +102,7 @@ class StageRebuilds:
             CheckpointError: one is of a rebuild that the record lacks, so new rows would lose against the table's.
         """
         components = {}
-        for name, component in add_owners(snapshot["components"]).items():
+        for name, component in add_owners(attach_sources(snapshot["components"])).items():
             stored = component.get("generation", snapshot["generation"])
             current = self.deployment.generation(self._owners.get(name, component["owner"]))
             if stored > current and name in self._owners:
@@ -124,11 +127,17 @@ class StageRebuilds:
             return seed or snapshot
         return {**snapshot, "components": self.current_components(seed) | self.current_components(snapshot)}
 
+    def skip_same_events(self, table: str, view: str, first_offset: int) -> bool:
+        """Return whether a table and a view ignore the same erased records from an offset on."""
+        of_table = self._skipped_by_views[table]
+        of_view = self._skipped_by_views[view]
+        return np.array_equal(of_table[of_table >= first_offset], of_view[of_view >= first_offset])
+
     def skip_old_events(self, operator: str, batch: StageBatch) -> StageBatch:
         """Mark what a rebuild must not read again as filtered: erased records, and events before its horizon."""
         if operator in self._skipped_by_views:
             offsets = self._skipped_by_views[operator]
-            return batch if offsets is None else _filter_events(batch, np.isin(batch.offset, offsets))
+            return _filter_events(batch, np.isin(batch.offset, offsets)) if len(offsets) else batch
         if not len(batch) or not self.is_rereading(operator, int(batch.offset[0])):
             return batch
         rebuild = self._rereading[operator]

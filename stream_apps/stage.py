@@ -27,6 +27,7 @@ from fluvial.stream_apps.operators.protocol import (
 from fluvial.stream_apps.operators.registry import build_operator
 from fluvial.stream_apps.placement import PLACEMENT, Partitioning, Placement, count_placement
 from fluvial.stream_apps.rebuilds import StageRebuilds, operator_owners
+from fluvial.stream_apps.shared_state import SHARES, is_attached
 from fluvial.stream_apps.validation import Rejection, validate_records
 from fluvial.transport.dead_letters import DeadLetterLimit, dead_letters, name_pipelines
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord
@@ -292,6 +293,8 @@ class PartitionStage:
                 "owner": self.rebuilds.owner(operator.name),
                 "head": branch.step.name,
                 "arrays": operator.state(buffer),
+                **operator.summarize(),
+                **({SHARES: operator.shares} if operator.shares else {}),
             }
             for branch in self.branches
             for operator in branch.operators
@@ -375,11 +378,14 @@ class PartitionStage:
         """Pass each branch the records that it has not processed yet."""
         records = whole.records
         rejections = list[Rejection]()
+        self._share_sources()
         for branch in branches:
             if branch.next_offset >= records.next_offset:
                 continue
             batch = self.rebuilds.skip_old_events(branch.head.name, _from_offset(whole.batch, branch.next_offset))
-            flow = Flow(records, batch, whole.log_end, whole.output, report_progress=self.report_progress)
+            flow = Flow(
+                records, batch, whole.log_end, whole.output, report_progress=self.report_progress, shared=whole.shared
+            )
             for part in branch.head.split(flow):
                 for operator in branch.operators:
                     operator.process(part)
@@ -391,6 +397,22 @@ class PartitionStage:
                 branch.newest_record_ms = int(records.timestamp[-1])
             rejections += flow.rejections
         whole.output.dead.extend(dead_letters(records, list(self._errors_of(records, rejections))))
+        self._share_sources()
+
+    def _share_sources(self) -> None:
+        for branch in self.branches:
+            if (source := self._find_source(branch)) is not None and branch.head.can_share(source):
+                branch.head.share(source)
+
+    def _find_source(self, reader: Branch) -> Operator | None:
+        """Return the source that a branch does not share yet, if both get the same events from now on."""
+        name = reader.step.source
+        if name is None or reader.head.shares:
+            return None
+        source = next((branch for branch in self.branches if branch.head.name == name), None)
+        if source is None or source.next_offset != reader.next_offset:
+            return None
+        return source.head if self.rebuilds.skip_same_events(name, reader.head.name, reader.next_offset) else None
 
     def _errors_of(self, records: RecordColumns, rejections: Sequence[Rejection]) -> Iterator[RowError]:
         """Yield one error for each event that is invalid for some pipelines, ascending."""
@@ -410,8 +432,11 @@ class PartitionStage:
         head = components.get(branch.head.name)
         if head is None:
             return [branch.head.name]
-        self._restore_operator(branch.head, head)
         branch.next_offset = int(head["next_offset"])
+        source = self._find_source(branch)
+        if source is not None and source.name in components and is_attached(head, components[source.name]):
+            branch.head.share(source)
+        self._restore_operator(branch.head, head)
         # Older checkpoints have only the counts of the stage, which are the same except for a branch that was behind.
         branch.records = int(head.get("records", self.records))
         branch.dead_lettered = int(head.get("dead_lettered", self.dead_lettered))
@@ -434,7 +459,11 @@ class PartitionStage:
             operator.check_libraries(stored["fingerprint"])
             # Its rows would have other values, but the write timestamps of the existing ones.
             kind, _, name = operator.name.rpartition(":")
-            what = {"alert": f"alert rule {name!r}", "rekey": f"what is copied to {name}"}.get(kind, name)
+            what = {
+                "alert": f"alert rule {name!r}",
+                "rekey": f"what is copied to {name}",
+                "table": f"table {name}",
+            }.get(kind, name)
             raise CheckpointError(
                 f"{what} has changed since the last checkpoint of {self.plan.topic}[{self.partition}]",
                 hint=APPLY_HINT,

@@ -230,7 +230,7 @@ def _with_directory(arrays: Mapping[str, Any], uploads: Uploads) -> Mapping[str,
 
 def _segments_of(components: _Components) -> list[Immutable]:
     parts = (part for component in components.values() for part in component["arrays"].values())
-    return [part for part in parts if isinstance(part, Immutable)]
+    return list(dict.fromkeys(part for part in parts if isinstance(part, Immutable)))  # forks share segments
 
 
 def _is_entry(key: bytes) -> bool:

@@ -144,6 +144,7 @@ class Flow:
         rejections: the events that are invalid for the pipeline.
         report_progress: call it between the parts of a long batch, or the worker counts as stalled. It raises an exception if
             the worker has dropped the partition meanwhile.
+        shared: what each `Step.source` has made of the batch, by its name. All branches get the same dict.
     """
 
     records: RecordColumns
@@ -153,6 +154,7 @@ class Flow:
     aggregated: "Aggregated | None" = None
     rejections: list[Rejection] = field(default_factory=list)
     report_progress: Callable[[], None] = ignore_progress
+    shared: dict[str, Any] = field(default_factory=dict)
 
     @property
     def is_backlog(self) -> bool:
@@ -199,6 +201,7 @@ class Operator(ABC):
         lag_metric: the gauge for the age of the oldest record that it has not read or published, if it has one.
         dirty_since_ms: for that, Kafka's timestamp of the oldest processed record that its output does not cover yet.
         erasures: how often an erasure has changed its state in this process. No earlier checkpoint may stay after that.
+        shares: the name of its `Step.source`, once it has given up its own copy of that state.
     """
 
     name: str
@@ -207,6 +210,7 @@ class Operator(ABC):
     lag_metric: MetricSpec | None = None
     dirty_since_ms: int | None = None
     erasures: int = 0
+    shares: str | None = None
 
     @classmethod
     @abstractmethod
@@ -240,6 +244,18 @@ class Operator(ABC):
         The partition waits meanwhile. The copy is stored in the background, once Kafka has acknowledged all earlier output.
         """
         return {}
+
+    def summarize(self) -> dict[str, Any]:
+        """Return plain values for its component in a checkpoint's manifest, which commands read without loading the state."""
+        return {}
+
+    def can_share(self, source: "Operator") -> bool:
+        """Return whether its output would stay the same after `share`. Both have processed the same records."""
+        return False
+
+    def share(self, source: "Operator") -> None:
+        """Rely on its `Step.source` from now on, instead of a copy of that state. This may precede `restore`."""
+        self.shares = source.name
 
     def check_libraries(self, stored_digest: str) -> None:
         """Raise a `CheckpointError` if a stored fingerprint differs because another version of a library is installed."""

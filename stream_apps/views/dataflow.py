@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
+from fluvial.stream_apps.views.backfill import Backfill
 from fluvial.stream_apps.views.erase.state import Purges
 from fluvial.stream_apps.views.nodes.accumulating import Accumulator
 from fluvial.stream_apps.views.nodes.folding import Folder
@@ -43,8 +44,9 @@ from fluvial.stream_apps.views.storage.changes import (
     with_columns,
 )
 from fluvial.stream_apps.views.storage.hashing import mix
-from fluvial.stream_apps.views.storage.segments import Segment
-from fluvial.stream_apps.views.tables.packing import can_wait
+from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
+from fluvial.stream_apps.views.tables.packing import can_wait, open_projection
+from fluvial.stream_apps.views.tables.projection import Projection
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
@@ -86,7 +88,11 @@ class Dataflow:
         self._maps = {
             number: MapQueue(node, view.types, workspace) for number, node in own.items() if isinstance(node, Map)
         }
-        self._table = table
+        #: The table as of the last received change.
+        self.table = table
+        self.projection = Projection(()) if table is None else open_projection(view, place)
+        self.backfill: Backfill | None = None
+        self._scans = [number for number, node in own.items() if isinstance(node, Scan)]
         self._last_readers = {one: node for node in view.nodes for one in node.inputs}
         self.stateful = {
             number: self._open_node(node, partition) for number, node in own.items() if isinstance(node, Recompute)
@@ -116,12 +122,16 @@ class Dataflow:
     @property
     def is_dirty(self) -> bool:
         """Whether a refresh has anything to do."""
-        has_changes = bool(self.inbox or self.purges.pending or self._postponed)
+        has_changes = bool(self.inbox or self.backfill or self.purges.pending or self._postponed)
         return has_changes or any(runner.is_dirty for runner in self.stateful.values())
 
     @property
     def is_behind(self) -> bool:
         """Whether the last refresh has left work that waiting would not reduce."""
+        return self.backfill is not None or self._has_nodes_behind
+
+    @property
+    def _has_nodes_behind(self) -> bool:
         return any(runner.is_behind() for runner in self.stateful.values())
 
     @property
@@ -146,6 +156,23 @@ class Dataflow:
             if isinstance(runner, Recomputer | Ranker):
                 runner.set_memory(memory_mb)
 
+    def begin_with(self, table: StoredTable) -> None:
+        """Make the rows of a table the first input. It must not have received anything."""
+        self.table = table
+        self.backfill = Backfill(table.fork(), self.projection, self._workspace)
+
+    def receive_rows(self, changes: pa.Table) -> None:
+        """Keep changes of the table for the next refresh."""
+        if len(changes):
+            self.receive(TABLE, serialize_rows(self.projection.project(changes)))
+
+    def receive_erasure(self, removals: pa.Table) -> None:
+        """Keep the rows that were erased from the table for the next refresh, and purge the stores afterwards."""
+        assert self.table is not None
+        if len(removals):
+            self.receive(TABLE, serialize_rows(self.projection.project_erasure(removals, self.table)))
+        self.purges.begin_at_table()
+
     def receive(self, channel: int, changes: pa.Buffer) -> None:
         """Keep serialized changes of `TABLE` or of an exchange for the next refresh. No bytes mean a purge."""
         if not changes.size:
@@ -156,14 +183,20 @@ class Dataflow:
     def refresh(self, *, is_backlog: bool) -> Refreshed:
         """Run all nodes. In a backlog, they postpone the scopes that are expensive in relation to their changes."""
         view = self._view
-        packs = self.inbox.get(TABLE) if is_backlog and view.fold_of(self._place) else None
-        if packs and can_wait(pa.concat_tables(one.open() for one in packs)):
+        if is_backlog and TABLE in self.inbox and view.fold_of(self._place) and can_wait(self._open_table_inbox()):
             return Refreshed()
         arrived = {channel: self._read_inbox(channel) for channel in self.inbox}
         self.inbox = {}
+        if self.backfill is not None:
+            portion = self.backfill.take_portion(arrived.get(TABLE))
+            arrived = {} if portion is None else {TABLE: portion}
+            if self.backfill.is_done:
+                self.backfill = None
+            else:
+                is_backlog = True
         passes = [self._run_nodes(arrived, is_backlog=is_backlog)]
         # Joined rows are larger than their records, but later nodes often reduce them again.
-        while self.is_behind and len(passes) < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES:
+        while self._has_nodes_behind and len(passes) < PASSES_PER_REFRESH and _measure_output(passes) < OUTPUT_BYTES:
             passes.append(self._run_nodes({}, is_backlog=is_backlog))
         failures = [failure for one in passes for failure in one.failures]
         refreshed = Refreshed(failures=self._add_keys(failures, arrived.get(TABLE)))
@@ -174,29 +207,37 @@ class Dataflow:
         if results and len(result := chain_changes(results)):
             refreshed.last_changes = result
             refreshed.result = _rename(result, list(view.outputs), [column.name for column in view.columns])
-        refreshed.purged = self.purges.advance(self.stateful, self._postponed)
+        refreshed.purged = self.purges.advance(
+            self.stateful, [*self._postponed, *(self._scans if self.backfill else ())]
+        )
         return refreshed
 
     def _add_keys(self, failures: list[Failure], table_changes: pa.Table | None) -> list[Failure]:
         """Name the oversized rows of the table by their keys, which a node lacks if the query does not read them."""
         row_ids = {failure.table_row_id for failure in failures if failure.table_row_id is not None}
-        if not row_ids or self._table is None or self._view.fold_of(self._place):
+        if not row_ids or self.table is None or self._view.fold_of(self._place):
             return failures
-        declared = self._table.declared
+        declared = self.table.declared
         names = [name for name in dict.fromkeys((declared.key, *declared.primary_key)) if name]
         keys: dict[int | None, dict[str, str | None]] = {}
         # The store is only read for a row that has waited since an earlier refresh.
-        for rows in chain([] if table_changes is None else [table_changes], self._table.store.scan()):
+        for rows in chain([] if table_changes is None else [table_changes], self.table.scan()):
             for row in take_rows(rows.select([ID, *names]), np.isin(numbers_of(rows, ID), list(row_ids))).to_pylist():
                 keys[row[ID]] = {name: None if row[name] is None else str(row[name]) for name in names}
             if len(keys) == len(row_ids):
                 break
         return [replace(one, values={**keys.get(one.table_row_id, {}), **one.values}) for one in failures]
 
+    def _open_table_inbox(self) -> pa.Table:
+        return pa.concat_tables(segment.open().select(self.projection.names) for segment in self.inbox[TABLE])
+
     def _read_inbox(self, channel: int) -> pa.Table:
-        changes = pa.concat_tables(segment.open(self._columns_of(channel)) for segment in self.inbox[channel])
+        if channel == TABLE:
+            return self.projection.consolidate(self._open_table_inbox())
+        names = [ID, SIGN, *self._view.nodes[channel].columns]
+        changes = pa.concat_tables(segment.open(names) for segment in self.inbox[channel])
         # These find the net effect themselves, and the order of an exchange's changes follows from the log.
-        if channel != TABLE and isinstance(self._last_readers.get(self._view.nodes[channel]), DeltaJoin | Accumulate):
+        if isinstance(self._last_readers.get(self._view.nodes[channel]), DeltaJoin | Accumulate):
             return changes
         return consolidate(changes)
 
@@ -247,8 +288,10 @@ class Dataflow:
         """Return all rows that a node has passed on, in parts; None while a node has changes left."""
         number = self._view.nodes.index(node)
         if isinstance(node, Scan):
-            assert self._table is not None
-            return (_rename(rows, list(node.fields.values()), list(node.fields)) for rows in self._table.store.scan())
+            assert self.table is not None
+            if self.backfill is not None:
+                return None
+            return (_rename(rows, list(node.fields.values()), list(node.fields)) for rows in self.table.scan())
         if isinstance(node, Map):
             parts = self._read_again(node.inputs[0])
             queue = self._maps[number]
@@ -256,12 +299,6 @@ class Dataflow:
         joiner = self.stateful[number]
         assert isinstance(joiner, Joiner)
         return None if joiner.is_dirty else joiner.read_output()
-
-    def _columns_of(self, channel: int) -> list[str] | None:
-        """Return the names of a channel's columns; None for those of the table."""
-        if channel == TABLE:
-            return None
-        return [ID, SIGN, *self._view.nodes[channel].columns]
 
     def state(self) -> State:
         """Return the state, for a checkpoint."""
@@ -276,11 +313,17 @@ class Dataflow:
                 state[f"oversized.{number}"] = np.array(sorted(queue.oversized_ids), np.int64)
         for number, runner in self.stateful.items():
             state |= with_prefix(f"node{number}", runner.state())
+        if self.backfill is not None:
+            state |= with_prefix("backfill", self.backfill.state())
         return state | self.purges.state()
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
         self.purges.restore(arrays)
+        if backfill_arrays := part_of("backfill", arrays):
+            assert self.table is not None
+            self.backfill = Backfill(self.table.fork(), self.projection, self._workspace)
+            self.backfill.restore(backfill_arrays)
         for channel, number in sorted(tuple(map(int, name.split("."))) for name in part_of("inbox", arrays)):
             segments = self._maps[channel].waiting if channel in self._maps else self.inbox.setdefault(channel, [])
             segments.append(Segment.of_state(self._workspace, arrays[f"inbox.{channel}.{number}"]))

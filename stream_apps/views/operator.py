@@ -13,44 +13,34 @@ import numpy as np
 
 from fluvial.diagnostics import metrics
 from fluvial.formats.columnar.columns import longs, repeat_text, spans_from_strings
-from fluvial.formats.columnar.records import EARLIEST_MS, I64, Column
+from fluvial.formats.columnar.records import Column
 from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State, part_of, with_prefix
-from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
+from fluvial.stream_apps.operators.batch import EVENT
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext, StageOutput, TopicColumns
+from fluvial.stream_apps.shared_state import SOURCE
 from fluvial.stream_apps.views.alert_timing import AlertTimer
 from fluvial.stream_apps.views.alerts import ViewAlerts
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow
-from fluvial.stream_apps.views.erase.state import erase_rows
-from fluvial.stream_apps.views.marks import (
-    REFRESH_HEADER,
-    AlertMark,
-    ErasureMark,
-    mark_record,
-    read_erasure_marks,
-    read_memory_limit,
-    with_memory_limit,
-)
+from fluvial.stream_apps.views.dataflow import Dataflow
+from fluvial.stream_apps.views.marks import REFRESH_HEADER, AlertMark, mark_record, read_memory_limit, with_memory_limit
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange
 from fluvial.stream_apps.views.plan.step import ViewStep
 from fluvial.stream_apps.views.results.records import ViewChanges
+from fluvial.stream_apps.views.schedule import BatchPart, RefreshCause, RefreshSchedule, cut_batch
 from fluvial.stream_apps.views.shuffle import Piece, Receiver, cut_pieces
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
 from fluvial.stream_apps.views.storage.changes import Failure
-from fluvial.stream_apps.views.storage.segments import serialize_rows
 from fluvial.stream_apps.views.storage.store import Store
-from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.stream_apps.views.tables.packing import open_table
+from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table
+from fluvial.stream_apps.views.tables.operator import TableOperator
+from fluvial.stream_apps.views.tables.private_copies import convert_copy
+from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
 from fluvial.transport.publisher import ProducerRecord
-from fluvial.transport.record_batches import null_value_longs
 
-# Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
-REFRESH_BYTES = 8 << 20
-RECORD_OVERHEAD_BYTES = 32
 # The shares of its time that a partition spends on the statements of one view: while records keep arriving, and afterwards.
 # So an expensive view is refreshed less often, and leaves the threads to the others.
 BUSY_SHARE = 0.1
@@ -78,16 +68,19 @@ class ViewOperator(Operator):
         self.view = view
         self._context = context
         self._workspace = workspace
-        self._table = None
-        if step.place != SHUFFLE:
-            self._table = open_table(view, step.place, workspace, context.partition)
-        self.dataflow = Dataflow(view, step.place, context.partition, workspace, self._table)
+        self._declared_table = view.tables.get(step.place)
+        #: Its own fork of the table, while it does not share that of the `TableOperator`.
+        self.fork: StoredTable | None = None
+        if self._declared_table is not None:
+            self.fork = open_table(self._declared_table, workspace, context.partition)
+        # The generation of the table that has other rows than the fork, so that no worker compares them again.
+        self._differs_from = -1
+        self.dataflow = Dataflow(view, step.place, context.partition, workspace, self.fork)
         self._receiver = Receiver()
         self._alerts = None
         if view.declared.alert and step.place == SHUFFLE:
             self._alerts = ViewAlerts(view, context.generation, context.partition)
-        self._mark_header = REFRESH_HEADER + view.name
-        self._unrefreshed_bytes = 0
+        self._schedule = RefreshSchedule(REFRESH_HEADER + view.name, context.generation)
         self._counts = Counter[str]()
         # Not in checkpoints: these only decide when marks are written.
         self._alert_timer = AlertTimer(len(view.route))
@@ -100,6 +93,31 @@ class ViewOperator(Operator):
         self._published_before = 0
         # Alerts that have been pending since this offset or earlier may have an erased id in their keys.
         self._purged_at = -1
+
+    def begin_with(self, table: StoredTable) -> None:
+        """Begin with the rows that a table has at the offset of this new operator.
+
+        The files of the table decide what is published at each mark. So only store the resulting state, for all workers.
+        """
+        self.fork = table.fork()
+        self.dataflow.begin_with(self.fork)
+
+    def can_share(self, source: Operator) -> bool:
+        assert isinstance(source, TableOperator)
+        assert self.fork is not None
+        if self._differs_from == source.generation:
+            return False
+        if self.fork.has_same_rows(source.table, self.dataflow.projection.compared):
+            return True
+        self._differs_from = source.generation
+        return False
+
+    def share(self, source: Operator) -> None:
+        assert isinstance(source, TableOperator)
+        super().share(source)
+        source.schedules.append(self._schedule)
+        self.fork = None
+        self.dataflow.table = source.table
 
     def process(self, flow: Flow) -> None:
         """Collect the changes in a batch, and refresh at its marks.
@@ -118,38 +136,53 @@ class ViewOperator(Operator):
             self._request_refresh(flow.output)
 
     def _process(self, flow: Flow) -> None:
+        if self.shares is not None:
+            updates = flow.shared[self.shares]
+        elif self.fork is not None:
+            updates = apply_parts(self.fork, flow, cut_batch(flow, [self._schedule]))
+        else:
+            self._process_shuffled(flow)
+            return
+        for update in updates:
+            self._collect_update(update)
+            self._end_part(flow, update.part)
+
+    def _collect_update(self, update: TableUpdate) -> None:
+        self.dataflow.table = update.table
+        if update.changes is not None:
+            self.dataflow.receive_rows(update.changes)
+            events = len(update.part.event_rows)
+            aggregated = events if update.table.declared.primary_key else len(update.changes)
+            self._counts.update(aggregated=aggregated, duplicates=events - aggregated)
+        if update.erased is not None:
+            self.dataflow.receive_erasure(update.erased)
+
+    def _process_shuffled(self, flow: Flow) -> None:
         batch = flow.batch
-        is_whole = len(batch) == len(flow.records)
-        record_rows = np.arange(len(batch)) if is_whole else np.searchsorted(flow.records.offset, batch.offset)
-        generations = null_value_longs(flow.records, self._mark_header)
-        marks = np.flatnonzero((generations.valid & (generations.values == self._context.generation))[record_rows])
-        erasures = read_erasure_marks(flow.records, record_rows[(batch.kind != EVENT) & (batch.tick == EARLIEST_MS)])
-        stops = np.append(marks, batch.offset.searchsorted(list(erasures)))
-        sizes = np.append(
-            0, np.cumsum((flow.records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * (batch.kind == EVENT))
-        )
-        begin = 0
-        while begin < len(batch):
-            full_at = int(sizes.searchsorted(sizes[begin] + REFRESH_BYTES - self._unrefreshed_bytes)) - 1
-            marked_at = int(stops[stops >= begin].min(initial=len(batch)))
-            last = min(full_at, marked_at)
-            end = min(last + 1, len(batch))
-            self._collect(batch, begin, end)
-            if self.dirty_since_ms is None and self.dataflow.is_dirty:
-                self.dirty_since_ms = int(flow.records.timestamp[record_rows[begin]])
-            self._unrefreshed_bytes += int(sizes[end] - sizes[begin])
-            if last < len(batch):
-                if erasure := erasures.get(int(batch.offset[last])):
-                    self._erase(erasure)
-                self._refresh(flow, int(record_rows[last]), is_backlog=last != marked_at)
-                self._update_alerts(flow, int(record_rows[last]))
-            begin = end
-            flow.report_progress()
-        if len(marks):
-            self._awaits_mark = False
+        for part in cut_batch(flow, [self._schedule]):
+            rows = part.event_rows[batch.events.longs("generation").values[part.event_rows] == self._context.generation]
+            streams, repeated = self._receiver.receive(batch.events, rows)
+            for exchange, stream in streams:
+                self.dataflow.receive(exchange, stream)
+            self._counts.update(
+                aggregated=len(rows) - repeated, duplicates=repeated, filtered=len(part.event_rows) - len(rows)
+            )
+            self._end_part(flow, part)
         if self._alerts is not None and (is_event := batch.kind == EVENT).any():
-            delays_ms = flow.records.timestamp[record_rows] - batch.events.longs("event_time").values
+            broker_times = flow.records.timestamp[flow.records.offset.searchsorted(batch.offset)]
+            delays_ms = broker_times - batch.events.longs("event_time").values
             self._alert_timer.note_delay(delays_ms[is_event].max() / 1000)
+
+    def _end_part(self, flow: Flow, part: BatchPart) -> None:
+        self._counts.update(ticks=part.ticks, filtered=part.filtered)
+        if self.dirty_since_ms is None and self.dataflow.is_dirty:
+            self.dirty_since_ms = int(flow.records.timestamp[part.first_record])
+        if (cause := part.refreshes.get(self._schedule)) is not None:
+            self._refresh(flow, part.last_record, is_backlog=cause is RefreshCause.BACKLOG)
+            self._update_alerts(flow, part.last_record)
+        if cause is RefreshCause.MARK:
+            self._awaits_mark = False
+        flow.report_progress()
 
     def _update_alerts(self, flow: Flow, record_row: int) -> None:
         records = flow.records
@@ -170,44 +203,10 @@ class ViewOperator(Operator):
         is_held = rebuild is not None and rebuild.is_unfinished and not self._alerts.has_begun
         return [] if is_held else list(self._alerts.pending.values())
 
-    def _collect(self, batch: StageBatch, begin: int, end: int) -> None:
-        rows = begin + np.flatnonzero(batch.kind[begin:end] == EVENT)
-        ticks = end - begin - len(rows) - int((batch.kind[begin:end] == FILTERED).sum())
-        if self._table is None:
-            rows = rows[batch.events.longs("generation").values[rows] == self._context.generation]
-        duplicates = self._collect_events(batch, rows) if len(rows) else 0
-        self._counts.update(
-            ticks=ticks,
-            aggregated=len(rows) - duplicates,
-            duplicates=duplicates,
-            filtered=end - begin - ticks - len(rows),
-        )
-
-    def _collect_events(self, batch: StageBatch, rows: I64) -> int:
-        """Pass the changes of some records to the dataflow; return how many records were repetitions."""
-        if self._table is None:
-            streams, repeated = self._receiver.receive(batch.events, rows)
-            for exchange, stream in streams:
-                self.dataflow.receive(exchange, stream)
-            return repeated
-        table = self._table.declared
-        changes = self._table.apply(events_to_arrow(table, batch.events, rows, self._table.schema), batch.offset[rows])
-        if len(changes):
-            self.dataflow.receive(TABLE, serialize_rows(changes))
-        return 0 if table.primary_key else len(rows) - self._table.count_rows(changes)
-
-    def _erase(self, mark: ErasureMark) -> None:
-        if self._table is None or mark.column not in self._table.schema.names:
-            return
-        if len(changes := erase_rows(self._table, mark)):
-            self.dataflow.receive(TABLE, serialize_rows(changes))
-        self.dataflow.purges.begin_at_table()
-
     def _refresh(self, flow: Flow, record_row: int, *, is_backlog: bool) -> None:
         context = self._context
         offset = int(flow.records.offset[record_row])
         time_ms = int(flow.records.timestamp[record_row])
-        self._unrefreshed_bytes = 0
         if self.dataflow.purges.pending:
             self.erasures += 1
             self._purged_at = offset
@@ -254,11 +253,11 @@ class ViewOperator(Operator):
     def _as_dead_letter(self, failure: Failure, offset: int, time_ms: int) -> DeadLetter:
         describe = self.view.describe_column
         values = {describe(column): text for column, text in failure.values.items()}
-        offset = offset if failure.offset is None else failure.offset
+        offset = offset if failure.offset is None or failure.offset < 0 else failure.offset
         record = (self._context.plan.topic, self._context.partition, offset, time_ms)
         error_type = ROW_TOO_LARGE if failure.is_oversized else EXPRESSION_ERROR
         letter = report_left_out_row(self.name, error_type, describe(failure.message[:1000]), values, record)
-        key = None if self._table is None else values.get(self._table.declared.key or "")
+        key = None if self._declared_table is None else values.get(self._declared_table.key or "")
         if key is None or not failure.is_oversized:
             return letter
         return DeadLetter(key.encode(), letter.fields | {"key": key.encode()})
@@ -276,7 +275,7 @@ class ViewOperator(Operator):
     @property
     def _is_rested(self) -> bool:
         """Whether the timer has fired since the last mark, and late enough for the cost of the last refresh."""
-        share = BUSY_SHARE if self._unrefreshed_bytes else IDLE_SHARE
+        share = BUSY_SHARE if self._schedule.unrefreshed_bytes else IDLE_SHARE
         pause = 0.0 if self._timer.is_simulated else self._statement_seconds / share
         return self._timer.now > self._marked_at + pause
 
@@ -304,7 +303,7 @@ class ViewOperator(Operator):
         self._awaits_mark = True
         self._marked_at = self._timer.now
         context = self._context
-        mark = mark_record(context.plan, context.partition, self._mark_header, b"%d" % context.generation)
+        mark = mark_record(context.plan, context.partition, self._schedule.mark_header, b"%d" % context.generation)
         self._add_mark(mark, output)
 
     def ledger(self) -> dict[str, int]:
@@ -333,25 +332,46 @@ class ViewOperator(Operator):
 
     def _list_stores(self) -> list[Store]:
         stores = [store for runner in self.dataflow.stateful.values() for store in runner.stores]
-        return stores if self._table is None else [*stores, self._table.store]
+        fork = self.fork
+        return stores if fork is None else [*stores, *fork.stores.values()]
 
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return the state. Its segments never change, so they are not copied."""
         return {
-            "counts": np.array([self._unrefreshed_bytes, *(self._counts[outcome] for outcome in _OUTCOMES)], np.int64),
+            "counts": np.array(
+                [self._schedule.unrefreshed_bytes, *(self._counts[outcome] for outcome in _OUTCOMES)], np.int64
+            ),
             **(self._alerts.state() if self._alerts else {}),
             **with_prefix("nodes", self.dataflow.state()),
-            **with_prefix("input", (self._receiver if self._table is None else self._table.store).state()),
+            **self._input_state(),
         }
+
+    def _input_state(self) -> State:
+        if self._declared_table is None:
+            return with_prefix("input", self._receiver.state())
+        if self.fork is None:
+            return {}
+        return with_prefix(SOURCE, self.fork.state()) | {"differs_from": np.array([self._differs_from], np.int64)}
 
     def check_libraries(self, stored_digest: str) -> None:
         require_same_duckdb(self.name, stored_digest, self.view.digest)
 
     def restore(self, arrays: Arrays) -> None:
         """Take over what `state` has returned."""
-        self._unrefreshed_bytes, *counts = arrays["counts"].tolist()
+        self._schedule.unrefreshed_bytes, *counts = arrays["counts"].tolist()
         self._counts = Counter(dict(zip(_OUTCOMES, counts, strict=True)))
         if self._alerts is not None:
             self._alerts.restore(arrays)
         self.dataflow.restore(part_of("nodes", arrays))
-        (self._receiver if self._table is None else self._table.store).restore(part_of("input", arrays))
+        if self._declared_table is None:
+            self._receiver.restore(part_of("input", arrays))
+        elif self.fork is not None:
+            self._restore_fork(self.fork, arrays)
+
+    def _restore_fork(self, fork: StoredTable, arrays: Arrays) -> None:
+        if fork_arrays := part_of(SOURCE, arrays):
+            fork.restore(fork_arrays)
+        else:
+            convert_copy(part_of("input", arrays), self.view, fork, self._workspace)
+        if "differs_from" in arrays:
+            [self._differs_from] = arrays["differs_from"].tolist()

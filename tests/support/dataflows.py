@@ -11,16 +11,14 @@ import pyarrow as pa
 
 from fluvial import Declaration
 from fluvial.stream_apps.views.audit.reference import ViewReference, compare_rows, list_rows
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow
+from fluvial.stream_apps.views.dataflow import Dataflow
 from fluvial.stream_apps.views.declare.definitions import SqlColumn, SqlTable, View
-from fluvial.stream_apps.views.erase.state import erase_rows
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.database import open_database
 from fluvial.stream_apps.views.plan.nodes import ID, SHUFFLE, SIGN
 from fluvial.stream_apps.views.plan.planner import plan_view
 from fluvial.stream_apps.views.shuffle import cut_pieces
-from fluvial.stream_apps.views.storage.segments import serialize_rows
-from fluvial.stream_apps.views.tables.packing import open_table
+from fluvial.stream_apps.views.tables.batches import erase_rows, open_table
 from fluvial.stream_apps.views.workspace import Workspace, carrier_type
 
 PARTITIONS = 2
@@ -65,11 +63,11 @@ TABLES = {table.name: table for table in (READINGS, ORDERS)}
 TINY_THRESHOLDS = {
     "dataflow.PASSES_PER_REFRESH": 2,
     "nodes.joining.COALESCED_BATCHES": 2,
-    "operator.REFRESH_BYTES": 800,
+    "schedule.REFRESH_BYTES": 800,
     "nodes.portions.ROWS_PER_REFRESH": 15,
     "nodes.portions.MOST_DIRTY_REGIONS": 10,
     "storage.store.MERGE_STEP_BYTES": 2_000,
-    "tables.packing.SEALED_BYTES": 1_000,
+    "tables.events.SEALED_BYTES": 1_000,
     "tables.packing.WAITING_BYTES": 800,
     "nodes.recomputing.READS_PER_CHANGE": 1,
     "storage.segments.MOST_BYTES_IN_MEMORY": 1_500,
@@ -150,7 +148,7 @@ class Partitions:
         self._offset = 0
         places = [(place, partition) for place in view.topics for partition in range(PARTITIONS)]
         self._tables = {
-            (name, partition): open_table(view, name, shared_workspace(), partition)
+            (name, partition): open_table(view.tables[name], shared_workspace(), partition)
             for name, partition in places
             if name != SHUFFLE
         }
@@ -163,8 +161,7 @@ class Partitions:
         for place, table in self._tables.items():
             if column in table.schema.names:
                 changes = erase_rows(table, ErasureMark.of(column, [value]))
-                self.flows[place].receive(TABLE, serialize_rows(changes))
-                self.flows[place].purges.begin_at_table()
+                self.flows[place].receive_erasure(changes)
 
     def send(self, name, records):
         for partition in range(PARTITIONS) if name in self.view.tables else ():
@@ -173,7 +170,14 @@ class Partitions:
             table = self._tables[name, partition]
             changes = table.apply(pa.Table.from_pylist(own, table.schema), self._offset + np.arange(len(own)))
             self._offset += len(own)
-            self.flows[name, partition].receive(TABLE, serialize_rows(changes))
+            self.flows[name, partition].receive_rows(changes)
+
+    def begin_with_tables(self):
+        """Replace the view by a new one, which gets the stored rows."""
+        self.rows = {}
+        self.flows = {place: self._new_flow(place) for place in self.flows}
+        for place, table in self._tables.items():
+            self.flows[place].begin_with(table)
 
     def restart(self):
         for place, flow in self.flows.items():

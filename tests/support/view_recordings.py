@@ -82,7 +82,7 @@ class ViewWorker:
         [self.view] = self.deployment.catalog.views
         self._recorded_schemas = recorded_schemas or self.deployment.schemas
         self._partitions = dict.fromkeys(self.deployment.plans, PARTITIONS)
-        self.logs = {(topic, partition): [] for topic in self.deployment.plans for partition in range(PARTITIONS)}
+        self.logs = {(topic, partition): [] for topic in self.view.topics.values() for partition in range(PARTITIONS)}
         self.stages = {place: self._new_stage(*place) for place in self.logs}
         #: The text of each row of the view, by partition and id.
         self.rows = {}
@@ -113,6 +113,8 @@ class ViewWorker:
     def process(self, place, max_records=None):
         """Process unread records, and return what follows from them. That excludes marks, which a worker writes at will."""
         stage = self.stages[place]
+        if stage.is_catching_up:
+            stage.catch_up(columns_of(*place, self.logs[place][stage.next_offset :], len(self.logs[place])))
         records = self.logs[place][stage.next_offset :][:max_records]
         if not records:
             return []

@@ -100,6 +100,8 @@ class Workload:
     pipelines: tuple[PlannedPipeline, ...]
     rules: tuple[AlertRule, ...]
     views: tuple[PlannedView, ...] = ()
+    # Each with the time field of its topic.
+    tables: tuple[tuple[SqlTable, str], ...] = ()
 
     @property
     def rekeys(self) -> tuple[PlannedRekey, ...]:

@@ -96,12 +96,18 @@ class Catalog:
         Raises:
             PipelineError: a name is unknown.
         """
-        return select_pipelines(self.pipelines, names, [view.name for view in self.views])
+        return select_pipelines(self.pipelines, names, [*(view.name for view in self.views), *self.tables])
 
     def select_views(self, names: str) -> tuple[PlannedView, ...]:
         """Return the views among the names that `select` takes."""
         requested = {name.strip() for name in names.split(",")} - {""}
         return tuple(view for view in self.views if view.name in requested or not requested)
+
+    def select_tables(self, names: str) -> tuple[SqlTable, ...]:
+        """Return the tables among the names that `select` takes, and those that the views among them read."""
+        requested = {name.strip() for name in names.split(",")} - {""}
+        read_by_views = {name for view in self.select_views(names) for name in view.tables}
+        return tuple(table for name, table in self.tables.items() if not requested or name in requested | read_by_views)
 
     def select_results(self, names: str = "") -> tuple[ResultTable, ...]:
         """Return all that has a table and a result topic: the pipelines of `select`, and then the views."""
@@ -122,7 +128,12 @@ class Catalog:
 
     def plans(self, names: str = "") -> dict[str, TopicPlan]:
         """Return how a worker that runs these pipelines (see `select`) processes each topic."""
-        return plan_topics(self.select(names), self.alerts, self.select_views(names))
+        return self.plans_with(self.select(names), names)
+
+    def plans_with(self, pipelines: Sequence[PlannedPipeline], names: str = "") -> dict[str, TopicPlan]:
+        """Like `plans`, with these pipelines beside the named tables and views."""
+        tables = [(table, self.event_topics[table.topic].event_time) for table in self.select_tables(names)]
+        return plan_topics(pipelines, self.alerts, self.select_views(names), tables)
 
     def external_topics(self, names: str = "") -> tuple[Topic, ...]:
         """Return the event topics with a ``source`` that these pipelines (see `select`) read."""

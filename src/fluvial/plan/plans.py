@@ -12,8 +12,9 @@ from fluvial.plan.steps import Step
 from fluvial.stream_apps.pipelines.declare.alert_rules import AlertRule
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedRekey
 from fluvial.stream_apps.pipelines.plan.steps import AlertStep, CopyRowsStep, CopyStep, JoinStep, WindowStep
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import ViewStep
+from fluvial.stream_apps.views.plan.step import TableStep, ViewStep
 
 
 @dataclass(frozen=True)
@@ -41,6 +42,16 @@ class TopicPlan:
     def views(self) -> tuple[PlannedView, ...]:
         """The views that read it."""
         return tuple(step.view for step in self.steps if isinstance(step, ViewStep))
+
+    @cached_property
+    def tables(self) -> tuple[TableStep, ...]:
+        """The steps that store its rows."""
+        return tuple(step for step in self.steps if isinstance(step, TableStep))
+
+    @property
+    def erasing_steps(self) -> list[str]:
+        """The names of the steps that remove erased rows at a mark in the log."""
+        return [step.name for step in self.tables] + [view.name for view in self.views]
 
     @property
     def needs_ticks(self) -> bool:
@@ -107,10 +118,13 @@ class TopicPlan:
 
 
 def plan_topics(
-    pipelines: Iterable[PlannedPipeline], alerts: Iterable[AlertRule] = (), views: Iterable[PlannedView] = ()
+    pipelines: Iterable[PlannedPipeline],
+    alerts: Iterable[AlertRule] = (),
+    views: Iterable[PlannedView] = (),
+    tables: Iterable[tuple[SqlTable, str]] = (),
 ) -> dict[str, TopicPlan]:
     """Return the plan of every topic that the pipelines read, by topic; rules on other pipelines are ignored."""
-    workload = Workload(tuple(pipelines), tuple(alerts), tuple(views))
+    workload = Workload(tuple(pipelines), tuple(alerts), tuple(views), tuple(tables))
     placements: dict[str, list[Placement]] = {pipeline.source: [] for pipeline in workload.pipelines}
     writers: dict[str, list[str]] = {}
     for place_steps in STEP_PASSES:

@@ -31,6 +31,11 @@ class Step(ABC):
         return self.name
 
     @property
+    def source(self) -> str | None:
+        """The name of an earlier step of the topic whose work it repeats, unless both are at the same offset."""
+        return None
+
+    @property
     def output_topics(self) -> tuple[str, ...]:
         """The topics to which it publishes, apart from those for late events, dead letters and alerts.
 

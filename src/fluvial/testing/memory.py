@@ -22,7 +22,6 @@ from fluvial.formats.columnar.columns import spans_from_strings
 from fluvial.formats.columnar.records import Column, DoubleLists, RecordColumns, Spans, StringLists
 from fluvial.formats.parsing.timestamps import datetime_from_ms, ms_from_datetime, parse_time
 from fluvial.plan.graph import Catalog
-from fluvial.plan.plans import plan_topics
 from fluvial.serving.alerts.stored import TABLE as ALERTS_TABLE
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
@@ -64,7 +63,7 @@ class Deployment:
         """``pipelines`` are those that run, by default all of the catalog."""
         self.catalog = catalog
         self.pipelines = tuple(catalog.pipelines if pipelines is None else pipelines)
-        self.plans = plan_topics(self.pipelines, catalog.alerts, catalog.views)
+        self.plans = catalog.plans_with(self.pipelines)
         self.schemas = {t.name: dict(t.schema) for t in catalog.topics}
         self.ids = {name: number for number, name in enumerate(self.schemas, 1)}
         self._registered = StaticSchemas({self.ids[name]: schema for name, schema in self.schemas.items()})
@@ -93,8 +92,9 @@ class Deployment:
             PipelineError: no pipeline reads the topic, or there are several and none is named.
         """
         sources = [name for name, plan in self.plans.items() if plan.upstream is None]
-        if topic is None and len(sources) == 1:
-            return sources[0]
+        with_readers = [name for name in sources if self.plans[name].steps != self.plans[name].tables]
+        if topic is None and len(with_readers) == 1:
+            return with_readers[0]
         if table := self.catalog.tables.get(topic or ""):
             return table.topic
         if topic not in sources:
@@ -313,8 +313,6 @@ class MemoryWorker:
 
     def publish_records(self, topic: str, events: Sequence[EncodedEvent]) -> None:
         """Append encoded events to a topic."""
-        if topic not in self._deployment.plans:  # a table that no view reads
-            return
         partitions = partition_for(spans_from_strings([event.key for event in events]), PARTITIONS).tolist()
         for event, partition in zip(events, partitions, strict=True):
             number = len(self._events)

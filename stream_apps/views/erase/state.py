@@ -8,22 +8,12 @@ no dirty rows left. Through an exchange, it travels as a stream without bytes.
 from collections.abc import Container, Mapping
 
 import numpy as np
-import pyarrow as pa
 
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
-from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.nodes.stateful import StatefulNode
 from fluvial.stream_apps.views.plan.nodes import Exchange, Node, Scan
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.tables.stored import StoredTable
-
-
-def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table:
-    """Remove the rows of a mark from a table that stores its column, and return the changes."""
-    changes = table.remove(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
-    table.store.purge()
-    return changes
 
 
 class Purges:

@@ -34,7 +34,7 @@ class Folder(Recomputer):
             self._mapper = Mapper(mapping, {**types, _GROUP: "BIGINT"}, workspace)
 
     def refresh(self, inputs: Sequence[pa.Table | None], failures: list[Failure], *, is_backlog: bool) -> pa.Table:
-        """Apply the consolidated changes of a `PackedTable`, and return those of the output."""
+        """Apply the consolidated packs of a `Packer`, and return those of the output."""
         del is_backlog  # no work is worth postponing
         [packs] = inputs
         changes = self._output.empty if packs is None else self._fold_packs(packs, failures)

@@ -1,11 +1,15 @@
-"""The step that runs the nodes of a view, and the description that its checkpoints store."""
+"""The steps that store a table and run the nodes of a view, and the descriptions that their checkpoints store."""
 
 from dataclasses import dataclass
 
 from fluvial.plan.digests import DIGEST, SELECT_OF, digest_text
 from fluvial.plan.steps import Step
+from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
+
+# Followed by the name of a table: that of its step, its state and its rebuild.
+TABLE_PREFIX = "table:"
 
 
 def describe_view(view: PlannedView) -> dict[str, str]:
@@ -33,6 +37,28 @@ def describe_view(view: PlannedView) -> dict[str, str]:
 
 
 @dataclass(frozen=True)
+class TableStep(Step):
+    """Stores the rows of a table."""
+
+    operator = "views.tables.operator:TableOperator"
+    needs_ticks = False
+    table: SqlTable
+
+    @property
+    def name(self) -> str:
+        return TABLE_PREFIX + self.table.name
+
+    @property
+    def digest(self) -> str:
+        """A digest of what decides which records become rows, and their order. Other columns and DuckDB have no influence."""
+        table = self.table
+        types = {column.name: column.type for column in table.columns}
+        hashed_types = [types[name] for name in (*table.identity_columns, *table.primary_key)]
+        rules = (table.time, table.identity, table.primary_key, table.version, table.has_change_data, hashed_types)
+        return digest_text(ascii(rules))
+
+
+@dataclass(frozen=True)
 class ViewStep(Step):
     """Runs the nodes of a view that have one place: a table, or `SHUFFLE`."""
 
@@ -44,6 +70,10 @@ class ViewStep(Step):
     @property
     def name(self) -> str:
         return self.view.name
+
+    @property
+    def source(self) -> str | None:
+        return None if self.place == SHUFFLE else TABLE_PREFIX + self.place
 
     @property
     def can_skip_records(self) -> bool:

@@ -1,6 +1,6 @@
 """Runs: changes in the order of their keys, cut into segments. They are merged one range of keys at a time."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 
 import numpy as np
@@ -16,19 +16,27 @@ from fluvial.stream_apps.views.storage.segments import Segment
 Key = tuple[int, ...]
 # The first key, and the one after the last. None is no limit.
 KeyRange = tuple[Key | None, Key | None]
+# Gives stored rows the current schema of their store.
+Adapt = Callable[[pa.Table, pa.Schema], pa.Table]
 
 # If positions are times, a slot has about a minute, and the slots repeat after three days.
 _SLOT_BITS = 26
 _SLOTS = 4096
 
 
+def match_positions(rows: pa.Table, schema: pa.Schema) -> pa.Table:
+    """Return rows with the names of a schema. An edit that keeps a view's digest may renumber its columns."""
+    return rows if rows.schema.names == schema.names else rows.rename_columns(schema.names)
+
+
 class Page:
     """A segment of a run, and what is known without opening it."""
 
-    def __init__(self, segment: Segment, rows: pa.Table) -> None:
+    def __init__(self, segment: Segment, rows: pa.Table, adapt: Adapt = match_positions) -> None:
         keys = keys_of(rows)
         self.segment = segment
-        self._names = rows.schema.names
+        self._schema = rows.schema
+        self._adapt = adapt
         self.rows = len(rows)
         self.value_bytes = measure_rows(rows)
         self.removals = int((numbers_of(rows, SIGN) == REMOVED).sum())
@@ -40,7 +48,7 @@ class Page:
 
     def open(self) -> pa.Table:
         """Return its rows."""
-        return self.segment.open(self._names)
+        return self._adapt(self.segment.open(), self._schema)
 
     def overlaps(self, keys: KeyRange) -> bool:
         """Return whether it may have keys of a range."""

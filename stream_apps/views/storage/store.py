@@ -5,19 +5,31 @@ Runs of similar size are merged, so their number grows with the logarithm of the
 left as they are instead: most reads skip them by their range of positions.
 """
 
-from collections.abc import Iterator, Sequence
+import copy
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
 import pyarrow as pa
 
-from fluvial.formats.columnar.records import I64
+from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.changes import ADDED, consolidate, keys_of, measure_rows, numbers_of, take_rows
+from fluvial.stream_apps.views.storage.hashing import hash_contents
 from fluvial.stream_apps.views.storage.regions import Regions
-from fluvial.stream_apps.views.storage.runs import Key, KeyRange, Page, Run, divide_keys, find_slots, merge_range
+from fluvial.stream_apps.views.storage.runs import (
+    Adapt,
+    Key,
+    KeyRange,
+    Page,
+    Run,
+    divide_keys,
+    find_slots,
+    match_positions,
+    merge_range,
+)
 from fluvial.stream_apps.views.storage.segments import Segment, serialize_rows
 from fluvial.stream_apps.views.workspace import Workspace
 
@@ -74,15 +86,27 @@ class Store:
     """Not thread-safe. Which runs it has follows from the sequence of writes alone."""
 
     def __init__(
-        self, workspace: Workspace, schema: pa.Schema, *, is_by_time: bool, policy: MergePolicy = _BALANCED
+        self,
+        workspace: Workspace,
+        schema: pa.Schema,
+        *,
+        is_by_time: bool,
+        policy: MergePolicy = _BALANCED,
+        adapt: Adapt = match_positions,
     ) -> None:
         self.schema = schema
         self.empty = schema.empty_table()
         self._workspace = workspace
         self._is_by_time = is_by_time
         self._policy = policy
+        self._adapt = adapt
         self._runs: list[Run] = []
         self._long_merge: _Merge | None = None
+
+    @property
+    def runs(self) -> Sequence[Run]:
+        """All runs, the oldest first."""
+        return self._runs
 
     @property
     def segments(self) -> list[Segment]:
@@ -182,6 +206,45 @@ class Store:
         if any(run.removals for run in self._runs):
             self.compact()
 
+    def cut_out(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
+        """Rewrite the segments that have selected rows without them, and return these. The store must have no removals."""
+        selected = [self.empty]
+        runs = []
+        for run in self._runs:
+            pages = []
+            for page in run.pages:
+                rows = page.open()
+                if (is_selected := select(rows)).any():
+                    selected.append(take_rows(rows, is_selected))
+                    pages += self._cut(take_rows(rows, ~is_selected))
+                else:
+                    pages.append(page)
+            if pages:
+                runs.append(Run(pages))
+        self._runs = runs
+        self._long_merge = None
+        return pa.concat_tables(selected)
+
+    def fork(self) -> "Store":
+        """Return a store with the same segments, which changes independently of this one."""
+        fork = copy.copy(self)
+        fork._runs = self._runs[:]
+        fork._long_merge = None
+        return fork
+
+    def has_same_rows(self, other: "Store", columns: Sequence[str]) -> bool:
+        """Return whether the rows of both have the same checksum in some columns. Shared segments are not read."""
+        if self.count_rows() != other.count_rows():
+            return False
+        shared = set(self.segments) & set(other.segments)
+        own_pages = [page for page in _pages_of(self.runs) if page.segment not in shared]
+        other_pages = [page for page in _pages_of(other.runs) if page.segment not in shared]
+        return _sum_hashes(own_pages, columns) == _sum_hashes(other_pages, columns)
+
+    def count_rows(self) -> int:
+        """Return how many rows remain after all removals."""
+        return sum(run.rows - 2 * run.removals for run in self._runs)
+
     def state(self) -> State:
         """Return the segments, for a checkpoint."""
         state: State = {
@@ -198,7 +261,7 @@ class Store:
         runs: dict[int, list[Page]] = {}
         for run, number in sorted(tuple(map(int, name.split("."))) for name in arrays if name != "merge"):
             segment = Segment.of_state(self._workspace, arrays[f"{run}.{number}"])
-            runs.setdefault(run, []).append(Page(segment, segment.open(self.schema.names)))
+            runs.setdefault(run, []).append(Page(segment, self._adapt(segment.open(), self.schema), self._adapt))
         self._runs = [Run(pages) for pages in runs.values()]
         self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
 
@@ -276,3 +339,9 @@ class Store:
 
 def _pages_of(runs: Sequence[Run]) -> list[Page]:
     return [page for run in runs for page in run.pages]
+
+
+def _sum_hashes(pages: Iterable[Page], columns: Sequence[str]) -> int:
+    """Return a checksum that depends neither on the order of rows nor on those that were added and removed again."""
+    sums = (int((hash_contents(rows, columns) * numbers_of(rows, SIGN)).sum()) for rows in map(Page.open, pages))
+    return sum(sums) % (1 << 64)

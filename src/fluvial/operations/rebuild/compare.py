@@ -23,7 +23,7 @@ from fluvial.stream_apps.pipelines.plan.steps import reader_of
 from fluvial.stream_apps.pipelines.rebuild.steps import writer_of
 from fluvial.stream_apps.views.plan.duckdb_version import describe_duckdb_change
 from fluvial.stream_apps.views.plan.planned import PlannedView
-from fluvial.stream_apps.views.plan.step import describe_view
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX, describe_view
 from fluvial.transport.deployment import Rebuild
 
 _UNDESCRIBED = "its declaration differs from the one that the workers have computed"
@@ -141,7 +141,7 @@ def removed_pipelines(catalog: Catalog, deployed: Deployed) -> list[str]:
     names = {name for manifest in deployed.manifests.values() for name in manifest.ledger}
     names.update(deployed.states_by_owner)
     names |= {name for name in rebuilds if "." not in name}
-    names -= set(catalog.results)
+    names = {name for name in names if name not in catalog.results and not name.startswith(TABLE_PREFIX)}
     names -= {writer_of(one) for one in catalog.pipelines}
     return sorted(name for name in names if name not in rebuilds or rebuilds[name].status != "removed")
 

@@ -29,8 +29,8 @@ from fluvial.stream_apps.views.audit.reference import ViewReference
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.table_schemas import table_schema, table_topic
 from fluvial.stream_apps.views.storage.changes import consolidate
+from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.testing import ExternalRecord, run
 from fluvial.transport.messages import PlainRecord
 from support.batches import framed
@@ -80,7 +80,7 @@ def read_table(table, given, record_format=None, batch_size=4):
     conversion, events = convert_and_decode(table, given, record_format)
     offsets = np.arange(len(conversion.events))
     names = [column.name for column in table.columns]
-    stored = StoredTable(table, names, shared_workspace(), 0)
+    stored = open_table(table, shared_workspace(), 0)
     rows = []
     for first in range(0, len(offsets), batch_size):
         batch = offsets[first : first + batch_size]
@@ -162,7 +162,7 @@ def test_the_newest_change_counts(records, values):
 def list_net_changes(records, refreshed, batch_size):
     """Return what the next refresh of a view receives, if the last one has followed so many records."""
     _, events = convert_and_decode(declare(), records)
-    stored = StoredTable(declare(), ["id", "x"], shared_workspace(), 0)
+    stored = open_table(declare(), shared_workspace(), 0)
     batches = np.split(np.arange(len(events)), range(refreshed, len(events), batch_size))
     changes = [stored.apply(events_to_arrow(declare(), events, batch, stored.schema), batch) for batch in batches]
     return consolidate(pa.concat_tables(changes[1:])).to_pylist()

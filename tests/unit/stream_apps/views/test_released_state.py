@@ -31,7 +31,7 @@ THRESHOLDS = {
     "dataflow.OUTPUT_BYTES": 8 << 20,
     "dataflow.PASSES_PER_REFRESH": 8,
     "nodes.joining.COALESCED_BATCHES": 32,
-    "operator.REFRESH_BYTES": 8 << 20,
+    "schedule.REFRESH_BYTES": 8 << 20,
     "tables.packing.WAITING_BYTES": 6 << 20,
     "nodes.portions.BYTES_PER_REFRESH": 16 << 20,
     "nodes.portions.MOST_DIRTY_REGIONS": 200_000,
@@ -53,7 +53,7 @@ def restore(recording, moment):
     worker.rows = dict(moment["rows"])
     snapshots = load_snapshots(moment)
     for place, stage in worker.stages.items():
-        assert stage.restore(snapshots[place]) == []
+        assert stage.restore(snapshots[place]) == [step.name for step in stage.plan.tables]
     return worker
 
 

@@ -97,7 +97,7 @@ def test_stored_checkpoint_continues_like_the_uninterrupted_stage(path, sql):
         records = [StoredRecord(0, offset, key.encode(), stored[key].tobytes()) for offset, key in enumerate(stored)]
     restored = Sales(sql)
     snapshot = CheckpointStore(KafkaSettings(), "", 1, lambda _: iter(records)).load([PLACE])[PLACE]
-    assert restored.stage.restore(snapshot) == []
+    assert set(restored.stage.restore(snapshot)) <= {"table:sales"}
     assert restored.stage.state_bytes() > 0
     straight = Sales()
     straight.send_history()

@@ -12,13 +12,11 @@ import pytest
 
 from fluvial import Declaration
 from fluvial.plan.graph import Catalog
-from fluvial.stream_apps.views.dataflow import TABLE, Dataflow
-from fluvial.stream_apps.views.erase.state import erase_rows
+from fluvial.stream_apps.views.dataflow import Dataflow
 from fluvial.stream_apps.views.marks import ErasureMark
 from fluvial.stream_apps.views.plan.costs import name_strategy
 from fluvial.stream_apps.views.plan.nodes import ID, SIGN
-from fluvial.stream_apps.views.storage.segments import serialize_rows
-from fluvial.stream_apps.views.tables.packing import open_table
+from fluvial.stream_apps.views.tables.batches import erase_rows, open_table
 from support.dataflows import assert_same_rows, check_view, plan, rows_by_sql, shared_workspace, use_tiny_thresholds
 
 COLUMNS = """meter VARCHAR NOT NULL, t TIMESTAMPTZ NOT NULL, phase SMALLINT, person VARCHAR, power DOUBLE, ratio FLOAT,
@@ -78,17 +76,17 @@ def draw_log(rng):
 
 def run_log(view, events, cuts, erased_at=None):
     """Return the outcomes of a refresh after each 100 events and at the end. All state is restored after each batch."""
-    table = open_table(view, "r", shared_workspace(), 0)
+    table = open_table(view.tables["r"], shared_workspace(), 0)
     flow = Dataflow(view, "r", 0, shared_workspace(), table)
     outcomes = []
     for begin, end in pairwise(sorted({*cuts, *range(0, len(events), 100), len(events)})):
         changes = table.apply(pa.Table.from_pylist(events[begin:end], table.schema), np.arange(begin, end))
-        flow.receive(TABLE, serialize_rows(changes))
+        flow.receive_rows(changes)
         for person in ("ann", "nobody") if end == erased_at else ():
-            flow.receive(TABLE, serialize_rows(erase_rows(table, ErasureMark.of("person", [person]))))
+            flow.receive_erasure(erase_rows(table, ErasureMark.of("person", [person])))
         if end % 100 == 0:
             outcomes.append(flow.refresh(is_backlog=end not in (100, erased_at)))
-        table.store.restore(table.store.state())
+        table.restore(table.state())
         state = flow.state()
         flow = Dataflow(view, "r", 0, shared_workspace(), table)
         flow.restore(state)

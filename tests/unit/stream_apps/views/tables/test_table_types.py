@@ -21,8 +21,8 @@ from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.views.declare.definitions import SqlColumn
 from fluvial.stream_apps.views.plan.nodes import SIGN
 from fluvial.stream_apps.views.plan.table_schemas import schema_columns, table_schema
+from fluvial.stream_apps.views.tables.batches import open_table
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
-from fluvial.stream_apps.views.tables.stored import StoredTable
 from support.table_rows import (
     AN_UUID,
     COLUMNS,
@@ -123,7 +123,7 @@ def test_other_types_are_refused(sql_type):
 
 def count_rows(table, events, batch_size):
     """Return how many rows the table has after each batch."""
-    stored = StoredTable(table, [column.name for column in table.columns], workspace(), 0)
+    stored = open_table(table, workspace(), 0)
     signs = []
     for rows in np.split(np.arange(len(events)), len(events) // batch_size):
         changes = stored.apply(events_to_arrow(table, events, rows, stored.schema), rows)

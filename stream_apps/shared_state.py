@@ -1,0 +1,30 @@
+"""State that several operators need, and a checkpoint has once: that of a `Step.source`.
+
+The source and its reader may part after a restore, because one is left out or rebuilt. So the reader first gets the source's
+arrays as its own, and gives them up again if the source continues from the same ones.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+
+from fluvial.stream_apps.checkpoints.snapshots import with_prefix
+from fluvial.stream_apps.left_out import Components
+
+# In a component: the name of the one whose state it shares.
+SHARES = "shares"
+# The prefix of the source's arrays among those of a reader.
+SOURCE = "source"
+
+
+def attach_sources(components: Components) -> Components:
+    """Return components of which none depends on another. No array is copied."""
+    independent = {name: dict(component) for name, component in components.items()}
+    for component in independent.values():
+        if source := component.pop(SHARES, None):
+            component["arrays"] = {**component["arrays"], **with_prefix(SOURCE, components[source]["arrays"])}
+    return independent
+
+
+def is_attached(reader: Mapping[str, Any], source: Mapping[str, Any]) -> bool:
+    """Return whether `attach_sources` has given a component the arrays of this source."""
+    return all(reader["arrays"].get(name) is array for name, array in with_prefix(SOURCE, source["arrays"]).items())

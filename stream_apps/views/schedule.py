@@ -1,0 +1,110 @@
+"""Where in the log views are refreshed: at their marks, at erasures, and after so many bytes of records."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from itertools import pairwise
+
+import numpy as np
+
+from fluvial.formats.columnar.records import EARLIEST_MS, I64
+from fluvial.stream_apps.operators.batch import EVENT, FILTERED
+from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.views.marks import ErasureMark, read_erasure_marks
+from fluvial.transport.record_batches import null_value_longs
+
+# Without a mark, a view is refreshed after so many bytes of records, each of which counts a little more than its value.
+REFRESH_BYTES = 8 << 20
+RECORD_OVERHEAD_BYTES = 32
+
+
+class RefreshCause(Enum):
+    """Why a view is refreshed at a record."""
+
+    MARK = auto()
+    ERASURE = auto()
+    BACKLOG = auto()
+
+
+@dataclass(slots=True, eq=False)
+class RefreshSchedule:
+    """The refreshes of one view in one partition. Its marks have the header ``mark_header`` with its generation."""
+
+    mark_header: str
+    generation: int
+    unrefreshed_bytes: int = 0
+
+    def advance(self, sizes: I64, stops: Mapping[int, RefreshCause]) -> Iterator[tuple[int, RefreshCause]]:
+        """Yield the rows of a batch at which it refreshes. ``sizes[i]`` has the bytes before row i, and the last one all."""
+        rows = len(sizes) - 1
+        begin = 0
+        for stop in (*sorted(stops), rows):
+            while (
+                full_at := int(sizes.searchsorted(sizes[begin] + REFRESH_BYTES - self.unrefreshed_bytes)) - 1
+            ) < stop:
+                yield full_at, RefreshCause.BACKLOG
+                begin = full_at + 1
+                self.unrefreshed_bytes = 0
+            if stop < rows:
+                yield stop, stops[stop]
+                begin = stop + 1
+                self.unrefreshed_bytes = 0
+        self.unrefreshed_bytes += int(sizes[rows] - sizes[begin])
+
+
+@dataclass(frozen=True, slots=True)
+class BatchPart:
+    """Consecutive records of a batch, at the last of which some views may refresh.
+
+    Attributes:
+        event_rows: the rows of its events in `Flow.batch`.
+        first_record: the row of its first record in `Flow.records`, and ``last_record`` that of the last.
+        erasure: the last record, if it is one.
+    """
+
+    event_rows: I64
+    ticks: int
+    filtered: int
+    first_record: int
+    last_record: int
+    erasure: ErasureMark | None
+    refreshes: Mapping[RefreshSchedule, RefreshCause]
+
+
+def cut_batch(flow: Flow, schedules: Sequence[RefreshSchedule]) -> list[BatchPart]:
+    """Cut a batch after each erasure, and wherever one of some views refreshes. Their schedules move past the batch."""
+    batch = flow.batch
+    records = flow.records
+    record_rows = np.arange(len(batch)) if len(batch) == len(records) else records.offset.searchsorted(batch.offset)
+    is_event = batch.kind == EVENT
+    mark_rows = np.flatnonzero(~is_event & (batch.tick == EARLIEST_MS))
+    erasures = {
+        int(batch.offset.searchsorted(offset)): mark
+        for offset, mark in read_erasure_marks(records, record_rows[mark_rows]).items()
+    }
+    sizes = np.append(0, np.cumsum((records.value.length[record_rows] + RECORD_OVERHEAD_BYTES) * is_event))
+    refreshes = defaultdict[int, dict[RefreshSchedule, RefreshCause]](dict)
+    for schedule in schedules:
+        stops = dict.fromkeys(erasures, RefreshCause.ERASURE)
+        if len(mark_rows):
+            generations = null_value_longs(records, schedule.mark_header)
+            is_own = (generations.valid & (generations.values == schedule.generation))[record_rows[mark_rows]]
+            stops |= dict.fromkeys(mark_rows[is_own].tolist(), RefreshCause.MARK)
+        for row, cause in schedule.advance(sizes, stops):
+            refreshes[row][schedule] = cause
+    parts = []
+    for begin, end in pairwise(sorted({0, len(batch), *(row + 1 for row in (*refreshes, *erasures))})):
+        event_rows = begin + np.flatnonzero(is_event[begin:end])
+        filtered = int((batch.kind[begin:end] == FILTERED).sum())
+        part = BatchPart(
+            event_rows,
+            ticks=end - begin - len(event_rows) - filtered,
+            filtered=filtered,
+            first_record=int(record_rows[begin]),
+            last_record=int(record_rows[end - 1]),
+            erasure=erasures.get(end - 1),
+            refreshes=refreshes[end - 1],
+        )
+        parts.append(part)
+    return parts

@@ -1,0 +1,79 @@
+"""Applies a fetched batch to a stored table, part by part."""
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.records import I64, RecordColumns
+from fluvial.stream_apps.operators.protocol import Flow
+from fluvial.stream_apps.views.declare.definitions import SqlTable
+from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.schedule import BatchPart
+from fluvial.stream_apps.views.tables.changing import ChangingTable
+from fluvial.stream_apps.views.tables.decoding import events_to_arrow
+from fluvial.stream_apps.views.tables.events import EventTable
+from fluvial.stream_apps.views.tables.stored import StoredTable
+from fluvial.stream_apps.views.workspace import Workspace
+
+# A value begins with a zero and the id of its schema.
+_SCHEMA_ID_BYTES = np.arange(1, 5)
+
+
+@dataclass(frozen=True, slots=True)
+class TableUpdate:
+    """What a part of a batch has done to a table.
+
+    Attributes:
+        changes: those that its events cause; None if it has no events.
+        erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
+        table: a fork after both, because the table has processed the whole batch before a view begins.
+    """
+
+    part: BatchPart
+    changes: pa.Table | None
+    erased: pa.Table | None
+    table: StoredTable
+
+
+def open_table(table: SqlTable, workspace: Workspace, partition: int) -> StoredTable:
+    """Return an empty partition of a table."""
+    return ChangingTable(table, workspace, partition) if table.primary_key else EventTable(table, workspace, partition)
+
+
+def apply_parts(table: StoredTable, flow: Flow, parts: Iterable[BatchPart]) -> Iterator[TableUpdate]:
+    """Apply the parts of ``flow.batch``, and yield the outcome of each."""
+    fork = None
+    for part in parts:
+        changes = _apply_events(table, flow, part.event_rows) if len(part.event_rows) else None
+        erased = None if part.erasure is None else erase_rows(table, part.erasure)
+        if fork is None or changes is not None or erased is not None:
+            fork = table.fork()
+        yield TableUpdate(part, changes, erased, fork)
+
+
+def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
+    """Remove the rows of a mark, and return the changes; None if the table has never had its column."""
+    if mark.column not in table.history.types:
+        return None
+    return table.erase(lambda rows: mark.matches(rows[mark.column].combine_chunks()))
+
+
+def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
+    offsets = flow.batch.offset[rows]
+    record_rows = rows if len(flow.batch) == len(flow.records) else flow.records.offset.searchsorted(offsets)
+    table.history = table.history.with_records(
+        int(offsets[0]),
+        int(flow.records.timestamp[record_rows[0]]),
+        (column.name for column in table.declared.columns),
+        _list_schema_ids(flow.records, record_rows),
+    )
+    return table.apply(events_to_arrow(table.declared, flow.batch.events, rows, table.schema), offsets)
+
+
+def _list_schema_ids(records: RecordColumns, rows: I64) -> set[int]:
+    values = records.value
+    starts = values.start[rows][values.length[rows] > len(_SCHEMA_ID_BYTES)]  # a tombstone has no value
+    ids = values.buffer[starts[:, None] + _SCHEMA_ID_BYTES].view(">u4").ravel()
+    return {*ids[:1].tolist(), *ids[1:][ids[1:] != ids[:-1]].tolist()}

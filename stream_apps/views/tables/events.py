@@ -1,0 +1,113 @@
+"""A table of events: rows are only appended, and repetitions are dropped.
+
+An event's position is its time, and its id follows from its offset. Runs are only merged with their neighbours, so all ids of
+a run are below those of the next. If the identity includes the time, the scope is a hash of its other parts, and the rows are
+their own index. Any other identity needs a separate index, so that the files of the rows still cover short times.
+"""
+
+from collections.abc import Callable
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from fluvial.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, Access
+from fluvial.stream_apps.views.storage.changes import (
+    ADDED,
+    REMOVED,
+    keys_of,
+    numbers_of,
+    starts_of,
+    take_rows,
+    with_columns,
+    with_sign,
+)
+from fluvial.stream_apps.views.storage.hashing import hash_rows, positions_of
+from fluvial.stream_apps.views.storage.kernels import sort_keys
+from fluvial.stream_apps.views.storage.regions import Regions
+from fluvial.stream_apps.views.storage.store import KEY_COLUMNS, MergePolicy, Store
+from fluvial.stream_apps.views.tables.stored import KEY_TYPES, ROWS, StoredTable, match_names
+
+# Wide rows fill a file before they are many.
+SEALED_BYTES = 4 << 20
+# Events whose offsets are unknown, or of another partition, are numbered from here. So they precede all others.
+FIRST_RENUMBERED_OFFSET = -(1 << 46)
+IDENTITIES = "identities"
+_PARTITION_BITS = 16
+
+
+def offset_of_event(ids: I64) -> I64:
+    """Return the offsets of the events with some ids. Those of renumbered events are negative."""
+    return ids >> _PARTITION_BITS
+
+
+class EventTable(StoredTable):
+    """A table without a primary key."""
+
+    def _open_stores(self) -> dict[str, Store]:
+        schema = self._derive_schema({**KEY_TYPES, **self.history.types})
+        policy = MergePolicy(sealed_bytes=SEALED_BYTES)
+        stores = {ROWS: Store(self._workspace, schema, is_by_time=True, policy=policy, adapt=match_names)}
+        if self.declared.identity and self.declared.time not in self.declared.identity:
+            stores[IDENTITIES] = Store(self._workspace, self._derive_schema(KEY_TYPES), is_by_time=False)
+        return stores
+
+    def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
+        events = with_sign(with_columns(records, {ID: offsets << _PARTITION_BITS | self.partition}), ADDED)
+        index = self.stores.get(IDENTITIES, self.store)
+        if self.declared.identity:
+            events = self._index_new_events(events, index)
+        if not self.declared.identity or index is not self.store:
+            keys = {SCOPE: np.zeros(len(events), np.int64), POSITION: self._find_times(events)}
+            self.store.write(match_names(with_columns(events, keys), self.store.schema))
+        return events
+
+    def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
+        changes = with_sign(self.store.cut_out(find_erased), REMOVED).sort_by(ID)
+        if len(changes) and IDENTITIES in self.stores:
+            erased_ids = numbers_of(changes, ID)
+            self.stores[IDENTITIES].cut_out(lambda entries: np.isin(numbers_of(entries, ID), erased_ids))
+        return changes.drop_columns([SCOPE, POSITION])
+
+    def count_parts(self) -> int:
+        return len(self.store.runs)
+
+    def read_part(self, number: int) -> pa.Table:
+        rows = pa.concat_tables(page.open() for page in self.store.runs[number].pages).drop_columns([SCOPE, POSITION])
+        return take_rows(rows, np.argsort(numbers_of(rows, ID)))
+
+    def _find_times(self, events: pa.Table) -> I64:
+        return positions_of(events, Access(position=self.declared.time))
+
+    def _index_new_events(self, events: pa.Table, index: Store) -> pa.Table:
+        """Add the events that are no repetitions to an index, and return them."""
+        table = self.declared
+        ids = numbers_of(events, ID)
+        identities, has_identity = self._choose_identities(events)
+        names = [name for name in table.identity_columns if name != table.time]
+        scopes = np.where(has_identity, hash_rows(identities, names), ids)
+        # Without the time, 64 bits alone could collide among billions of events.
+        positions = self._find_times(events) if index is self.store else hash_rows(identities, names, seed=1) >> 3
+        order = sort_keys((scopes, positions, ids))
+        order = order[starts_of(scopes[order], positions[order])]
+        regions = Regions(scopes[order], positions[order], positions[order])
+        begins, ends = regions.locate(keys_of(index.read(regions, KEY_COLUMNS)))
+        order = order[begins == ends]
+        entries = match_names(with_columns(events, {SCOPE: scopes, POSITION: positions}), index.schema)
+        index.write(take_rows(entries, order))
+        is_new = np.zeros(len(events), np.bool_)
+        is_new[order] = True
+        return take_rows(events, is_new)
+
+    def _choose_identities(self, events: pa.Table) -> tuple[pa.Table, Mask]:
+        """Return events in which only the deciding one of alternative columns has a value, and which have an identity."""
+        has_identity = np.full(len(events), bool(self.declared.identity))
+        for part in self.declared.identity:
+            is_decided = np.zeros(len(events), np.bool_)
+            for name in (part,) if isinstance(part, str) else part:
+                if is_decided.any():
+                    events = with_columns(events, {name: pc.if_else(is_decided, None, events[name])})
+                is_decided |= events[name].is_valid().to_numpy()
+            has_identity &= is_decided
+        return events, has_identity

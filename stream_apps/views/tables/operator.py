@@ -1,0 +1,62 @@
+"""The operator of a table: stores the rows of one partition, and hands their changes to the views that are at its offset."""
+
+from typing import Any, Self
+
+from fluvial.plan.digests import Fingerprint
+from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
+from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
+from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.stream_apps.views.schedule import RefreshSchedule, cut_batch
+from fluvial.stream_apps.views.storage.cache import ViewResourceError
+from fluvial.stream_apps.views.tables.batches import apply_parts, open_table
+from fluvial.stream_apps.views.workspace import open_workspace
+
+
+class TableOperator(Operator):
+    """It publishes nothing. ``schedules`` are those of the views that share it."""
+
+    @classmethod
+    def from_step(cls, step: TableStep, context: OperatorContext) -> Self:
+        return cls(step, context)
+
+    def __init__(self, step: TableStep, context: OperatorContext) -> None:
+        settings = context.settings
+        workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
+        self.name = step.name
+        self.fingerprint = Fingerprint(step.digest)
+        self.generation = context.generation
+        self.table = open_table(step.table, workspace, context.partition)
+        self.schedules: list[RefreshSchedule] = []
+
+    def process(self, flow: Flow) -> None:
+        """Store a batch, and leave a `TableUpdate` for each of its parts in ``flow.shared``.
+
+        Raises:
+            ViewResourceError: the disk cannot be used.
+        """
+        updates = flow.shared[self.name] = []
+        try:
+            for update in apply_parts(self.table, flow, cut_batch(flow, self.schedules)):
+                updates.append(update)
+                self.erasures += update.erased is not None
+                flow.report_progress()
+        except ViewResourceError as error:
+            table = self.table.declared
+            place = f"{table.topic}[{self.table.partition}]"
+            raise ViewResourceError(
+                f"cannot store table {table.name} in {place}: {error.message}", hint=error.hint
+            ) from None
+
+    def state(self, buffer: SnapshotBuffer) -> State:
+        """Return the state. Its files never change, so they are not copied."""
+        return self.table.state()
+
+    def summarize(self) -> dict[str, Any]:
+        return {"history": self.table.history.to_json()}
+
+    def restore(self, arrays: Arrays) -> None:
+        self.table.restore(arrays)
+
+    def state_bytes(self) -> int:
+        segments = (segment for store in self.table.stores.values() for segment in store.segments)
+        return sum(segment.size_bytes for segment in segments if segment.is_small)

@@ -1,0 +1,35 @@
+"""Turns the changes of a table, which have all its columns, into the input of one view."""
+
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from fluvial.stream_apps.views.plan.nodes import ID, SIGN
+from fluvial.stream_apps.views.storage.changes import consolidate
+from fluvial.stream_apps.views.tables.stored import StoredTable
+
+
+class Projection:
+    """Selects the columns that a view needs.
+
+    Attributes:
+        names: the columns of its results.
+        compared: the columns in which two tables must agree in order to give the same results.
+    """
+
+    def __init__(self, fields: Sequence[str]) -> None:
+        self.names = [ID, SIGN, *fields]
+        self.compared = [ID, *fields]
+
+    def project(self, changes: pa.Table) -> pa.Table:
+        """Return the input for some changes."""
+        return changes.select(self.names)
+
+    def project_erasure(self, removals: pa.Table, table: StoredTable) -> pa.Table:
+        """Return the input for rows that were erased from a table."""
+        del table
+        return self.project(removals)
+
+    def consolidate(self, inputs: pa.Table) -> pa.Table:
+        """Return the net effect of successive inputs, in an order that does not depend on how these were cut."""
+        return consolidate(inputs)
