@@ -163,7 +163,7 @@ def _warm_up_plans(catalog: Catalog, plans: Mapping[str, TopicPlan], settings: W
     partitions = dict.fromkeys(schemas, 1)
     writers = _sample_writers(catalog)
     key_field = key_fields(catalog, plans)
-    if any(plan.views for plan in plans.values()):
+    if any(plan.tables for plan in plans.values()):
         compile_views(settings)
     for topic, plan in plans.items():
         schema = schemas[topic]

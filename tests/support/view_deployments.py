@@ -37,9 +37,8 @@ class ViewDeployment:
         self.commands = commands
         self.session = session
         self.catalog = load_catalog(settings)
-        tables = {name: table for view in self.catalog.views for name, table in view.tables.items()}
         views = [view.declared for view in self.catalog.views]
-        self.reference = ViewReference(open_database(1 << 28), tables.values(), views)
+        self.reference = ViewReference(open_database(1 << 28), self.catalog.tables.values(), views)
 
     def publish(self, table: str, rows: Sequence[Mapping[str, Any]]) -> None:
         """Publish rows, which all have the same columns."""

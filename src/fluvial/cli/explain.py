@@ -23,7 +23,9 @@ def register(app: typer.Typer) -> None:
 def explain(
     pipelines: Annotated[
         list[str] | None,
-        typer.Argument(help="Only these pipelines or views, and their sources. [default: all that are declared]"),
+        typer.Argument(
+            help="Only these pipelines, tables or views, and their sources. [default: all that are declared]"
+        ),
     ] = None,
     output: TextOrJsonOption = "text",
 ) -> None:
@@ -44,7 +46,7 @@ def explain(
     try_user_code(catalog)
     names = ",".join(pipelines or ())
     views = catalog.select_views(names)
-    tables = [table for view in views for table in view.tables.values()] if names else catalog.tables.values()
+    tables = catalog.select_tables(names)
     graph = describe_graph(catalog, catalog.select(names), [table.topic for table in tables])
     described = [describe_view(view, settings.worker) for view in views]
     if output == "json":
@@ -72,6 +74,7 @@ def describe_graph(
             "record_key": topic.key,
             "event_time": topic.event_time,
             **_describe_table_keys(catalog, name),
+            "stored_tables": _describe_stored_tables(catalog, name),
             "source": topic.source and _describe_source(catalog, topic),
             "readers": readers(name),
         }
@@ -88,6 +91,18 @@ def _describe_table_keys(catalog: "Catalog", topic: str) -> dict[str, Any]:
         return {}
     key = ", ".join(rules["record_key"])
     return {"record_key": f"({key})" if len(rules["record_key"]) > 1 else key, "primary_key": rules["primary_key"]}
+
+
+def _describe_stored_tables(catalog: "Catalog", topic: str) -> list[dict[str, Any]]:
+    return [
+        {
+            "table": name,
+            "columns": [column.name for column in table.columns],
+            "views": [view.name for view in catalog.views if name in view.tables],
+        }
+        for name, table in catalog.tables.items()
+        if table.topic == topic
+    ]
 
 
 def _describe_source(catalog: "Catalog", topic: "Topic") -> dict[str, Any]:
@@ -161,7 +176,12 @@ def _topic_lines(topic: dict[str, Any]) -> list[str]:
     # No time decides anything in a changing table.
     kind = f"a changing table with primary key ({primary_key})" if primary_key else f"time {topic['event_time']}"
     head = f"topic {topic['topic']}: {topic['event']}, record key {key}, {kind}"
-    return [head, *(_source_lines(topic["source"]) if topic["source"] else ()), *_reader_lines(topic["readers"])]
+    lines = [head, *(_source_lines(topic["source"]) if topic["source"] else ())]
+    for table in topic["stored_tables"]:
+        is_last = table is topic["stored_tables"][-1] and not topic["readers"]
+        views = ", ".join(table["views"]) or "no view"
+        lines.append(f"{'└─' if is_last else '├─'} table {table['table']}: all columns are stored, read by {views}")
+    return [*lines, *_reader_lines(topic["readers"])]
 
 
 def _source_lines(source: dict[str, Any]) -> list[str]:

@@ -18,6 +18,7 @@ from fluvial.operations.monitoring.servers import CassandraStatus, KafkaStatus, 
 
 if TYPE_CHECKING:
     from fluvial.operations.monitoring.pipeline import GroupView, PipelineObserver, PipelineView
+    from fluvial.operations.monitoring.stored_tables import StoredTableStatus
     from fluvial.settings import Settings
     from fluvial.stream_apps.pipelines.audit.repairs import RepairCounts
     from fluvial.stream_apps.views.audit.incomplete import IncompleteView
@@ -43,11 +44,29 @@ def repairs_of(settings: "Settings", status: Status) -> "list[RepairCounts]":
         return []
 
 
-def read_incomplete_views(settings: "Settings", status: Status) -> "Sequence[IncompleteView]":
-    """Return the incomplete views. Loading the declarations takes a while, so only if views are deployed."""
+def _has_stored_tables(settings: "Settings", status: Status) -> bool:
     topics = () if isinstance(status.kafka, NotAnswering) else status.kafka.topics
     segments = settings.kafka.topic(f"{settings.worker.group}.checkpoints.segments")
-    if not any(topic.name == segments for topic in topics):
+    return any(topic.name == segments for topic in topics)
+
+
+def read_stored_tables(settings: "Settings", status: Status) -> "Sequence[StoredTableStatus]":
+    """Return the stored tables. Loading the declarations takes a while, so only if tables are deployed."""
+    if not _has_stored_tables(settings, status):
+        return []
+    from fluvial.operations.monitoring.stored_tables import summarize_tables
+    from fluvial.stream_apps.loading import load_catalog
+
+    try:
+        return summarize_tables(settings, load_catalog(settings))
+    except FluvialError as e:
+        sys.stderr.write(f"Stored tables are not shown: {e.message}\n")
+        return []
+
+
+def read_incomplete_views(settings: "Settings", status: Status) -> "Sequence[IncompleteView]":
+    """Return the incomplete views. Loading the declarations takes a while, so only if views are deployed."""
+    if not _has_stored_tables(settings, status):
         return []
     from fluvial.stream_apps.loading import load_catalog
     from fluvial.stream_apps.views.audit.incomplete import find_incomplete_views
@@ -64,10 +83,12 @@ def status_as_json(
     status: Status,
     repairs: "Sequence[RepairCounts]" = (),
     incomplete_views: "Sequence[IncompleteView]" = (),
+    stored_tables: "Sequence[StoredTableStatus]" = (),
 ) -> str:
     """Format everything as one JSON object; an unavailable server is ``{"reason": …}``."""
     parts = {"servers": [asdict(s) for s in servers], **asdict(status), "repairs": [asdict(r) for r in repairs]}
     parts["incomplete_views"] = [asdict(view) for view in incomplete_views]
+    parts["stored_tables"] = [asdict(table) for table in stored_tables]
     return json.dumps(parts, indent=2, default=str)
 
 
@@ -76,15 +97,22 @@ def status_as_text(
     status: Status,
     repairs: "Sequence[RepairCounts]" = (),
     incomplete_views: "Sequence[IncompleteView]" = (),
+    stored_tables: "Sequence[StoredTableStatus]" = (),
 ) -> str:
     """Format everything as aligned columns."""
     parts = [_servers(servers)] if servers else []
     parts.append(_describe("Kafka", status.kafka, _kafka))
     parts.append(_describe("Registry", status.registry, _registry))
     parts.append(_describe("Cassandra", status.cassandra, _cassandra))
+    parts += _format_stored_tables(stored_tables)
     parts += _repairs([(r.pipeline, (r.repaired, r.pending, r.unrepairable)) for r in repairs])
     parts += [f"Warning: {view.problem}.\n{view.hint}." for view in incomplete_views]
     return "\n\n".join(parts)
+
+
+def _format_stored_tables(tables: "Sequence[StoredTableStatus]") -> list[str]:
+    rows = [(table.name, table.topic, f"{table.rows:,}", f"{table.behind:,}") for table in tables]
+    return [columns(("STORED TABLE", "TOPIC", "ROWS", "BEHIND"), rows)] if rows else []
 
 
 def _repairs(counts: Sequence[tuple[str, tuple[int, int, int]]]) -> list[str]:
@@ -255,6 +283,7 @@ def _parts(view: "PipelineView") -> Iterator[str]:
         ]  # fmt: skip
         heads = ("GROUP", "STATE", "MEMBERS", "TOPIC", "LAG", "WAITS FOR", "HANDLED PER SECOND", "WATERMARK BEHIND")
         yield columns(heads, rows)
+    yield from _format_stored_tables(view.stored_tables)
     if view.ledger:
         filtered = any(x.filtered for x in view.ledger)
         rows = [

@@ -5,13 +5,12 @@ import asyncio
 from fluvial.diagnostics.progress import ReportProgress
 from fluvial.errors import FluvialError
 from fluvial.operations.rebuild import UnfinishedError
-from fluvial.operations.rebuild.progress import RebuildProgress
+from fluvial.operations.rebuild.progress import RebuildProgress, list_awaited_steps
 from fluvial.plan.graph import Catalog
 from fluvial.run.together import run_until_caught_up
 from fluvial.run.waiting import Services
 from fluvial.settings import Settings
 from fluvial.storage.log.replays import check_generation
-from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps
 from fluvial.transport.deployment import read_deployment
 
 
@@ -23,7 +22,6 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> No
         KeyboardInterrupt: a signal has stopped the work.
     """
     names = settings.worker.pipelines
-    steps = plan_steps(catalog.select(names)).values()
     try:
         check_generation(settings, catalog)
         services = Services(settings, catalog, report)
@@ -31,7 +29,7 @@ def catch_up(settings: Settings, catalog: Catalog, report: ReportProgress) -> No
         needs_copier = catalog.external_topics(names) and not services.members()
         if needs_copier and not asyncio.run(run_until_caught_up(settings, catalog, report)):
             raise KeyboardInterrupt
-        progress = RebuildProgress(settings, read_deployment(settings), [*steps, *catalog.select_views(names)])
+        progress = RebuildProgress(settings, read_deployment(settings), list_awaited_steps(catalog, names))
         services.wait_for_workers(progress, "tables")
         services.wait_for_sinks([result.result_topic for result in catalog.select_results(names)])
     except FluvialError as error:

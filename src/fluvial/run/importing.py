@@ -221,7 +221,7 @@ def _accepts_connections(kafka: KafkaSettings) -> bool:
 def _worker_check(settings: Settings, catalog: Catalog, topic: str, clock_ms: Callable[[], int]) -> ImportCheck | None:
     """Return the check of a topic: with the pipelines of `worker.pipelines`, or with all if none reads it.
 
-    None: it is a table that no view reads yet.
+    None: it is no table, and no pipeline reads it.
     """
     for names in (settings.worker.pipelines, ""):
         plans = catalog.plans(names)

@@ -68,8 +68,11 @@ class WatchedSink(Sink):
 
     @property
     def apps(self) -> list[BatchApp]:
-        """What there is to run: nothing while rebuilds hold all rows back, because an app needs a topic."""
+        """What there is to run: nothing with only tables, or while rebuilds hold all rows back. An app needs a topic."""
         return [self.app] if self.app.batch_topics else []
+
+    def not_ready_reason(self) -> str | None:
+        return super().not_ready_reason() if self.apps else None
 
     def watch(self, stores: StoreWatch) -> None:
         """Check the stores now, and regularly while the app runs. Blocking.
@@ -145,7 +148,8 @@ def build_sink(
     require_deployed(settings, catalog, deployment)
     if held_names := [pipeline.name for pipeline in pipelines if deployment.is_held(pipeline.name)]:
         log.warning("no rows are written to %s until `fluvial apply` has finished the rebuild", ", ".join(held_names))
-    writer = _dead_letter_writer(registry, pipelines[0].result_topic)
+    any_topic = pipelines[0].result_topic if pipelines else catalog.topics[0].name
+    writer = _dead_letter_writer(registry, any_topic)
     ratio, run = settings.worker.dead_letter_ratio, settings.worker.dead_letter_run
     write_dead_letters = DeadLetterWriter(writer, ratio=ratio, run=run)
     topics = [

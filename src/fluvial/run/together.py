@@ -208,12 +208,13 @@ async def _caught_up(
         await wait_for_worker()
         has_dirty_views = await worker.extension(ViewTasks).mark_dirty_views()
     await worker.checkpoint()  # for the ledger: a stop may leave out large states
-    await _wait_for_no_lag(
-        partial(progress.positions, settings.sink.group, sink.app.batch_topic_names),
-        lambda: {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()},
-        "sink",
-        report,
-    )
+    if sink.app.batch_topic_names:
+        await _wait_for_no_lag(
+            partial(progress.positions, settings.sink.group, sink.app.batch_topic_names),
+            lambda: {tp: prefix.position for tp, prefix in sink.app.consumer.prefixes.items()},
+            "sink",
+            report,
+        )
     await pipelines.split_watch.check_now()
     log.info("caught up: everything that was in the topics is in Cassandra")
 

@@ -10,12 +10,11 @@ from collections.abc import Collection
 
 from faust.types import TP
 
-from fluvial.operations.rebuild.progress import RebuildProgress
+from fluvial.operations.rebuild.progress import RebuildProgress, list_awaited_steps
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.storage.log.bounds import read_logs
-from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps
 from fluvial.stream_apps.worker import FLUSH_SECONDS, Worker
 from fluvial.transport.groups import GroupProgress, Patience
 
@@ -34,10 +33,7 @@ async def catch_up_under_traffic(settings: Settings, catalog: Catalog, worker: W
     )
     log.info("events keep arriving: the run ends when the current ones are in Cassandra")
     sink.expects_more = lambda topic: False
-    steps = plan_steps(catalog.select(names)).values()
-    progress = await asyncio.to_thread(
-        RebuildProgress, settings, worker.deployment, [*steps, *catalog.select_views(names)]
-    )
+    progress = await asyncio.to_thread(RebuildProgress, settings, worker.deployment, list_awaited_steps(catalog, names))
     while (backlog := await asyncio.to_thread(progress.poll)) is not None:
         if backlog.has_only_new_repairs:
             progress.skip()

@@ -414,7 +414,7 @@ def new_simulation(
     catalog = Catalog([declaration])
     # The oracle knows no lookups.
     pipelines = [p for p in catalog.pipelines if not any(step.join for step in lineage(p, catalog.pipelines))]
-    if not pipelines and not catalog.views:
+    if not pipelines and not catalog.tables:
         raise PipelineError("pipelines that join a lookup cannot be simulated", hint="test them with `run`")
     deployment = Deployment(catalog, [replace(p, table=replace(p.table, retention_days=0)) for p in pipelines])
     plan = replace(draw_plan(seed), corrected_at=None, repairs=True)

@@ -52,7 +52,7 @@ class TableOperator(Operator):
         return self.table.state()
 
     def summarize(self) -> dict[str, Any]:
-        return {"history": self.table.history.to_json()}
+        return {"history": self.table.history.to_json(), "rows": self.table.store.count_rows()}
 
     def restore(self, arrays: Arrays) -> None:
         self.table.restore(arrays)

@@ -20,6 +20,7 @@ from fluvial.errors import FluvialError, TransportError
 from fluvial.formats.parsing.timestamps import datetime_from_ms, iso_millis
 from fluvial.operations.audit.ledger import LedgerLine
 from fluvial.operations.monitoring.servers import unreachable
+from fluvial.operations.monitoring.stored_tables import StoredTableStatus, summarize_table
 from fluvial.plan.graph import Catalog
 from fluvial.producers.external.names import copier_id, letter_topic
 from fluvial.settings import KafkaSettings, Settings
@@ -171,6 +172,7 @@ class PipelineView:
     aside: tuple[SideTopicsView, ...]
     tables: tuple[TableView, ...]
     incomplete_views: tuple[IncompleteView, ...] = ()
+    stored_tables: tuple[StoredTableStatus, ...] = ()
 
     @property
     def adds_up(self) -> bool:
@@ -457,6 +459,7 @@ class PipelineObserver:
             tuple(self._topic(facts, name, rates) for name in self._roles if facts.topic(name)),
             tuple(self._groups(facts, watermarks, rates)), watermarks, tuple(ledger_by_topic(self._kept, ends)),
             tuple(side_topic_counts(facts, self._side_topics)), self._tables, self._incomplete_views,
+            tuple(summarize_table(step, self._kept, ends) for plan in self._plans.values() for step in plan.tables),
         )  # fmt: skip
 
     def _topic(self, facts: KafkaState, name: str, rates: "PipelineRates | None") -> TopicView:

@@ -92,7 +92,7 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
     worker, sink, kafka = settings.worker.group, settings.sink.group, settings.kafka
     readers = {name: kafka.id(group) for name, group in READER_GROUPS.items()}
     checkpoints = kafka.topic(f"{worker}.checkpoints")
-    segments = [f"{checkpoints}.segments"] if catalog.views else []
+    segments = [f"{checkpoints}.segments"] if catalog.tables else []
     deployment = kafka.topic(deployment_topic(worker))
     checkpoint_readers = kafka.id(f"{checkpoints}-reader")
     erased, handled = kafka.topic(ERASED_TOPIC), kafka.topic(HANDLED_DEAD_LETTERS_TOPIC)
@@ -130,9 +130,9 @@ def service_rights(settings: Settings, catalog: Catalog) -> tuple[ServiceRights,
         _topics(sources, "Describe"),
         _groups([worker, sink, settings.alerts.group, *readers.values(), checkpoint_readers, *copiers], "Describe"),
     )
-    # An erasure marks the tables of views, and follows workers and sinks until they have published the consequences.
-    view_tables = [topic for view in catalog.views for topic in view.table_topics.values()]
-    view_erasure = (_topics(view_tables, "Write"), *observed) if catalog.views else ()
+    # An erasure marks the stored tables, and follows workers and sinks until they have published the consequences.
+    table_topics = [table.topic for table in catalog.tables.values()]
+    view_erasure = (_topics(table_topics, "Write"), *observed) if catalog.tables else ()
     # To tell new views from existing ones.
     state_readers = (
         _topics([checkpoints, deployment], "Read"),

@@ -105,7 +105,7 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
             f"kafka.topic_partitions: {unused[0]} applies to no topic",
             hint="correct the name, or move it before the patterns that include it",
         )
-    if catalog.views:
+    if catalog.tables:
         specs.append(replace(checkpoint_spec, name=f"{checkpoint_spec.name}.segments"))
     retentions = required_retentions(catalog, kafka, worker_group)
     specs = [spec.with_retention(retentions[spec.name]) if spec.name in retentions else spec for spec in specs]
@@ -123,7 +123,7 @@ def topic_specs(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> tu
 def required_retentions(catalog: Catalog, kafka: KafkaSettings, worker_group: str) -> dict[str, RequiredRetention]:
     """Return what some topics must keep whatever the settings say, by topic."""
     retentions = dict.fromkeys(sorted(catalog.changing_topics), KEEP_ROWS)
-    if catalog.views:
+    if catalog.tables:
         retentions[kafka.topic(f"{worker_group}.checkpoints.segments")] = KEEP_TOMBSTONES
     return retentions
 

@@ -6,14 +6,18 @@ from dataclasses import dataclass
 
 from fluvial.operations.audit.ledger import has_published
 from fluvial.operations.rebuild.deployed import Deployed
+from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.storage.log.bounds import read_logs
 from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline
-from fluvial.stream_apps.pipelines.rebuild.steps import Step
+from fluvial.stream_apps.pipelines.rebuild.steps import Step, plan_steps
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.admin import partition_counts
 from fluvial.transport.deployment import DeploymentRecord
+
+AwaitedStep = Step | TableStep | PlannedView
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,7 +51,7 @@ class Backlog:
 class RebuildProgress:
     """The progress of some steps, each of which comes after those that it reads. Blocking."""
 
-    def __init__(self, settings: Settings, deployment: DeploymentRecord, steps: Sequence[Step | PlannedView]) -> None:
+    def __init__(self, settings: Settings, deployment: DeploymentRecord, steps: Sequence[AwaitedStep]) -> None:
         self._settings = settings
         self._deployment = deployment
         self._pending = [(step.name, *operator) for step in steps for operator in _operators(step)]
@@ -126,8 +130,16 @@ class RebuildProgress:
         )
 
 
-def _operators(step: Step | PlannedView) -> list[tuple[str, str]]:
+def list_awaited_steps(catalog: Catalog, names: str) -> list[AwaitedStep]:
+    """Return all that a worker runs for the names of `Catalog.select`, in the order that `RebuildProgress` needs."""
+    pipelines = plan_steps(catalog.select(names)).values()
+    return [*pipelines, *map(TableStep, catalog.select_tables(names)), *catalog.select_views(names)]
+
+
+def _operators(step: AwaitedStep) -> list[tuple[str, str]]:
     """Return the names of a step's operators, each with the topic that it reads."""
+    if isinstance(step, TableStep):
+        return [(step.name, step.table.topic)]
     if isinstance(step, PlannedView):
         return [(step.name, topic) for topic in step.route]
     declared = step.declared
