@@ -14,6 +14,7 @@ from fluvial.stream_apps.views.schedule import BatchPart
 from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
 from fluvial.stream_apps.views.tables.events import EventTable
+from fluvial.stream_apps.views.tables.history import Period
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import Workspace
 
@@ -63,12 +64,20 @@ def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:
 def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
     offsets = flow.batch.offset[rows]
     record_rows = rows if len(flow.batch) == len(flow.records) else flow.records.offset.searchsorted(offsets)
-    table.history = table.history.with_records(
-        int(offsets[0]),
-        int(flow.records.timestamp[record_rows[0]]),
-        (column.name for column in table.declared.columns),
-        _list_schema_ids(flow.records, record_rows),
+    declared = table.declared
+    timestamps = flow.records.timestamp[record_rows]
+    times = (
+        flow.batch.events.longs(declared.time).values[rows]
+        if declared.time and not declared.primary_key
+        else timestamps
     )
+    period = Period(
+        columns=tuple(sorted(column.name for column in declared.columns)),
+        schema_ids=tuple(sorted(_list_schema_ids(flow.records, record_rows))),
+        newest_ms=int(times.max()),
+        first_ms=int(timestamps[0]),
+    )
+    table.history = table.history.with_records(period)
     return table.apply(events_to_arrow(table.declared, flow.batch.events, rows, table.schema), offsets)
 
 

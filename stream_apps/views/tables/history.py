@@ -1,45 +1,56 @@
-"""Which columns a partition of a table has stored, and since when. Importing this loads neither DuckDB nor Arrow.
+"""Which records and columns a partition of a table has stored. Importing this loads neither DuckDB nor Arrow.
 
 A column that was not declared for a while reads as null in the rows of that time. That is only the truth if their records did
-not have it, so each period lists the schemas with which its records were written.
+not have it, so each period lists the schemas with which its records were written. `completeness` draws the conclusions.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, Self
 
 
 @dataclass(frozen=True, slots=True)
 class Period:
-    """Consecutive records of which the same columns are stored.
+    """Records of which the same columns are stored.
 
     Attributes:
-        first_offset: that of its first event. It ends where the next period begins.
-        first_ms: Kafka's timestamp of that event.
-        schema_ids: the registry's ids of the records' schemas. None if they are unknown, as in a copy that 0.3 has stored.
+        columns: sorted.
+        schema_ids: the registry's ids of the schemas that the records may have, sorted. None if they are unknown.
+        newest_ms: the greatest event time; in a table without event times, Kafka's timestamp. None if a copy of 0.3 lacks it.
+        first_ms: Kafka's timestamp of the first record. None in a copy of 0.3.
     """
 
-    first_offset: int
-    first_ms: int
     columns: tuple[str, ...]
-    schema_ids: tuple[int, ...] | None
+    schema_ids: tuple[int, ...] | None = None
+    newest_ms: int | None = None
+    first_ms: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class TableHistory:
-    """``types`` has the SQL type of each column that was ever stored, also if it is no longer declared."""
+    """Part of the state of a table, and of its component in a manifest.
+
+    Attributes:
+        types: the SQL type of each column that was ever stored, also if it is no longer declared.
+        missing_records: at most so many were deleted from the log before they were stored.
+    """
 
     types: Mapping[str, str] = field(default_factory=dict)
     periods: tuple[Period, ...] = ()
+    missing_records: int = 0
 
-    def with_records(self, offset: int, time_ms: int, columns: Iterable[str], schema_ids: Iterable[int]) -> Self:
-        """Return the history after further records, of which the first has this offset and timestamp."""
-        period = Period(offset, time_ms, tuple(sorted(columns)), tuple(sorted(schema_ids)))
+    def with_records(self, period: Period) -> Self:
+        """Return the history after further records of the log."""
         last = self.periods[-1] if self.periods else None
-        if last is None or last.columns != period.columns or last.schema_ids is None:
+        if last is None or last.columns != period.columns or last.first_ms is None:
             return replace(self, periods=(*self.periods, period))
-        all_ids = tuple(sorted({*last.schema_ids, *(period.schema_ids or ())}))
-        return replace(self, periods=(*self.periods[:-1], replace(last, schema_ids=all_ids)))
+        schema_ids = tuple(sorted({*(last.schema_ids or ()), *(period.schema_ids or ())}))
+        newest_ms = max(last.newest_ms or 0, period.newest_ms or 0)
+        return replace(self, periods=(*self.periods[:-1], replace(last, schema_ids=schema_ids, newest_ms=newest_ms)))
+
+    def with_missing(self, records: int) -> Self:
+        """Return the history after a gap of so many offsets."""
+        return replace(self, missing_records=self.missing_records + records)
 
     def to_json(self) -> dict[str, Any]:
         """Return the stored form."""
@@ -48,9 +59,9 @@ class TableHistory:
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Self:
         """Return the history whose stored form this is."""
-        return cls(stored["types"], tuple(map(_read_period, stored["periods"])))
+        return cls(stored["types"], tuple(map(_read_period, stored["periods"])), stored["missing_records"])
 
 
 def _read_period(stored: Mapping[str, Any]) -> Period:
     schema_ids = None if stored["schema_ids"] is None else tuple(stored["schema_ids"])
-    return Period(stored["first_offset"], stored["first_ms"], tuple(stored["columns"]), schema_ids)
+    return Period(tuple(stored["columns"]), schema_ids, stored["newest_ms"], stored["first_ms"])

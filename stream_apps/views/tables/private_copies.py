@@ -28,7 +28,7 @@ def convert_copy(arrays: Arrays, view: PlannedView, table: StoredTable, workspac
     if not arrays:
         return
     name = table.declared.name
-    table.history = replace(table.history, periods=(Period(0, 0, tuple(sorted(view.fields_of(name))), None),))
+    table.history = replace(table.history, periods=(Period(tuple(sorted(view.fields_of(name)))),))
     if table.declared.primary_key:
         table.store.restore(arrays)
         return
