@@ -83,12 +83,14 @@ class ErasureMark:
     Attributes:
         hashes: salted cryptographic hashes of their texts.
         buckets: eight bits of a fast hash of each, so that few values need the slow one.
+        is_for_all_views: False in the marks of 0.3, whose views could only erase by the columns that they needed.
     """
 
     column: str
     salt: str
     hashes: tuple[str, ...]
     buckets: tuple[int, ...]
+    is_for_all_views: bool = True
 
     @classmethod
     def of(cls, column: str, ids: Collection[str]) -> Self:
@@ -100,6 +102,10 @@ class ErasureMark:
     def as_record(self, plan: TopicPlan, partition: int) -> ProducerRecord:
         """Return the record for one partition."""
         return mark_record(plan, partition, ERASURE_HEADER, json.dumps(asdict(self)).encode())
+
+    def applies_to(self, view_fields: Collection[str]) -> bool:
+        """Return whether a view that needs these columns of the table removes the rows. The table always does."""
+        return self.is_for_all_views or self.column in view_fields
 
     def matches(self, values: pa.Array) -> Mask:
         """Return which values are erased ids, or lists that have one."""
@@ -128,7 +134,10 @@ def read_erasure_marks(records: RecordColumns, rows: I64) -> dict[int, ErasureMa
             fields = json.loads(value)
             hash_id(fields["salt"], b"")  # fails for an invalid salt
             buckets = tuple(int(bucket) % _BUCKETS for bucket in fields["buckets"])
-            marks[offset] = ErasureMark(str(fields["column"]), fields["salt"], tuple(fields["hashes"]), buckets)
+            is_for_all_views = fields.get("is_for_all_views") is True
+            marks[offset] = ErasureMark(
+                str(fields["column"]), fields["salt"], tuple(fields["hashes"]), buckets, is_for_all_views
+            )
         except (ValueError, KeyError, TypeError, OverflowError, RecursionError):
             log.warning(
                 "ignoring %s[%d]@%d: its header %s is invalid", records.topic, records.partition, offset, ERASURE_HEADER

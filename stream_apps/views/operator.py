@@ -6,7 +6,8 @@ since the last refresh decides. So all workers publish the same changes with the
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Self
 
 import numpy as np
@@ -75,6 +76,8 @@ class ViewOperator(Operator):
             self.fork = open_table(self._declared_table, workspace, context.partition)
         # The generation of the table that has other rows than the fork, so that no worker compares them again.
         self._differs_from = -1
+        # Those of all views that share the table, while this one is among them.
+        self._shared_schedules: list[RefreshSchedule] = []
         self.dataflow = Dataflow(view, step.place, context.partition, workspace, self.fork)
         self._receiver = Receiver()
         self._alerts = None
@@ -115,7 +118,8 @@ class ViewOperator(Operator):
     def share(self, source: Operator) -> None:
         assert isinstance(source, TableOperator)
         super().share(source)
-        source.schedules.append(self._schedule)
+        self._shared_schedules = source.schedules
+        self._shared_schedules.append(self._schedule)
         self.fork = None
         self.dataflow.table = source.table
 
@@ -137,15 +141,37 @@ class ViewOperator(Operator):
 
     def _process(self, flow: Flow) -> None:
         if self.shares is not None:
-            updates = flow.shared[self.shares]
+            updates = self._follow_table(flow, flow.shared[self.shares])
         elif self.fork is not None:
-            updates = apply_parts(self.fork, flow, cut_batch(flow, [self._schedule]))
+            updates = self._advance_fork(flow, cut_batch(flow, [self._schedule]))
         else:
             self._process_shuffled(flow)
             return
         for update in updates:
             self._collect_update(update)
             self._end_part(flow, update.part)
+
+    def _follow_table(self, flow: Flow, updates: Sequence[TableUpdate]) -> Iterator[TableUpdate]:
+        """Yield the updates of the shared table. At an erasure that the view ignores, continue with a fork instead."""
+        for number, update in enumerate(updates):
+            if update.before_erasure is None or not self._ignores_erasure(update.part):
+                yield update
+                continue
+            self.shares = None
+            self._shared_schedules.remove(self._schedule)
+            self.fork = update.before_erasure.fork()
+            yield replace(update, erased=None, table=update.before_erasure)
+            yield from self._advance_fork(flow, [later.part for later in updates[number + 1 :]])
+            return
+
+    def _advance_fork(self, flow: Flow, parts: Iterable[BatchPart]) -> Iterator[TableUpdate]:
+        assert self.fork is not None
+        own_parts = [replace(part, erasure=None) if self._ignores_erasure(part) else part for part in parts]
+        return apply_parts(self.fork, flow, own_parts)
+
+    def _ignores_erasure(self, part: BatchPart) -> bool:
+        assert self._declared_table is not None
+        return part.erasure is not None and not part.erasure.applies_to(self.view.fields_of(self._declared_table.name))
 
     def _collect_update(self, update: TableUpdate) -> None:
         self.dataflow.table = update.table
@@ -156,6 +182,7 @@ class ViewOperator(Operator):
             self._counts.update(aggregated=aggregated, duplicates=events - aggregated)
         if update.erased is not None:
             self.dataflow.receive_erasure(update.erased)
+            self._differs_from = -1  # the erased rows may have been the difference
 
     def _process_shuffled(self, flow: Flow) -> None:
         batch = flow.batch

@@ -30,12 +30,14 @@ class TableUpdate:
         changes: those that its events cause; None if it has no events.
         erased: the removals at its end; None if it does not end with an erasure of one of the table's columns.
         table: a fork after both, because the table has processed the whole batch before a view begins.
+        before_erasure: a fork between both, if it ends with an erasure that some views may ignore.
     """
 
     part: BatchPart
     changes: pa.Table | None
     erased: pa.Table | None
     table: StoredTable
+    before_erasure: StoredTable | None
 
 
 def open_table(table: SqlTable, workspace: Workspace, partition: int) -> StoredTable:
@@ -48,10 +50,11 @@ def apply_parts(table: StoredTable, flow: Flow, parts: Iterable[BatchPart]) -> I
     fork = None
     for part in parts:
         changes = _apply_events(table, flow, part.event_rows) if len(part.event_rows) else None
+        before_erasure = None if part.erasure is None or part.erasure.is_for_all_views else table.fork()
         erased = None if part.erasure is None else erase_rows(table, part.erasure)
         if fork is None or changes is not None or erased is not None:
             fork = table.fork()
-        yield TableUpdate(part, changes, erased, fork)
+        yield TableUpdate(part, changes, erased, fork, before_erasure)
 
 
 def erase_rows(table: StoredTable, mark: ErasureMark) -> pa.Table | None:

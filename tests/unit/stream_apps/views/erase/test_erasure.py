@@ -1,5 +1,8 @@
 """At an erasure mark, a view becomes what it would be without the id, and its state no longer contains the id."""
 
+import json
+from dataclasses import asdict
+
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -37,6 +40,10 @@ class Worker(MemoryWorker):
             if stage.plan.upstream is None:
                 record: ProducerRecord = make_record(stage.plan, partition)
                 self._append((topic, partition), record.key, None, record.headers)
+
+    def list_forks(self) -> set[str]:
+        branches = [branch for stage in self._stages.values() for branch in stage.branches]
+        return {branch.head.name for branch in branches if branch.step.source and not branch.head.shares}
 
     def checkpoint_bytes(self) -> bytes:
         states = [
@@ -100,6 +107,32 @@ def test_rows_and_checkpoints_lose_the_id(select, monkeypatch):
 
     assert worker.run().rows == start(select, without=ERASED).run().rows
     assert ERASED.encode() not in worker.checkpoint_bytes()
+
+
+def test_a_column_that_the_view_does_not_read():
+    worker = start("SELECT count(*) AS n FROM pages")
+    assert worker.run().rows == [{"n": 38}]
+    worker.mark(ErasureMark.of("person", [ERASED]).as_record)
+    assert worker.run().rows == [{"n": 37}]
+    assert ERASED.encode() not in worker.checkpoint_bytes()
+
+
+def test_a_mark_of_version_0_3_only_concerns_the_views_that_read_its_column():
+    mark = ErasureMark.of("person", [ERASED])
+    fields = {name: asdict(mark)[name] for name in ("column", "salt", "hashes", "buckets")}
+    worker = start(
+        "SELECT count(*) AS n FROM pages; CREATE MATERIALIZED VIEW w AS SELECT count(person) AS n FROM pages"
+    )
+    worker.publish_events("pages", [{"page": "own", "person": ERASED, "removed": False}])
+    worker.mark(lambda plan, partition: mark_record(plan, partition, ERASURE_HEADER, json.dumps(fields).encode()))
+    # This is a new row for the table, but an update for the view that has ignored the mark.
+    worker.publish_events("pages", [{"page": "p1", "person": "anyone-1", "removed": False}])
+    assert worker.run().tables == {"v": [{"n": 39}], "w": [{"n": 38}]}
+    assert worker.list_forks() == {"v"}
+
+    worker.mark(mark.as_record)
+    assert worker.run().tables == {"v": [{"n": 38}], "w": [{"n": 38}]}
+    assert not worker.list_forks()
 
 
 def test_only_events_before_the_mark_are_erased():
