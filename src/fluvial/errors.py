@@ -48,6 +48,18 @@ class CheckpointError(FluvialError):
     """A checkpoint is corrupt, has an unsupported version, or does not match the topics or declarations."""
 
 
+class StorageError(FluvialError):
+    """The files of tables and views cannot be used."""
+
+
+class StorageUnavailableError(StorageError):
+    """The storage does not answer, or refuses a request. No file is known to be lost."""
+
+
+class LostFileError(StorageError):
+    """A file of a table or view is missing or damaged."""
+
+
 class PipelineError(FluvialError):
     """A pipeline's declaration is contradictory."""
 

@@ -8,7 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import prod
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 from numpy.typing import NDArray
@@ -42,14 +42,70 @@ class Blocks:
         return self.array[self.bounds[i] : self.bounds[i + 1]]
 
 
+class FileSource(Protocol):
+    """Where files are: in `storage.url`, or in a partition of Kafka."""
+
+    def fetch(self, file: "StoredFile") -> bytes:
+        """See `StoredFile.fetch`."""
+
+
+class StoredFile(NamedTuple):
+    """The durable copy of an `Immutable`.
+
+    Attributes:
+        name: no other content ever has it. A path below `storage.url`, or a name without a slash in Kafka.
+        size_bytes: that of the `Immutable`.
+        stored_bytes: the size of what `fetch` returns.
+        offset: in Kafka, none of its records is before this one. None if that is unknown.
+    """
+
+    name: str
+    checksum: int
+    size_bytes: int
+    stored_bytes: int
+    offset: int | None
+    source: FileSource
+
+    def fetch(self) -> bytes:
+        """Return what `Immutable.pack` has returned, verified. For a segment of 0.3, that is an Arrow stream. Blocking.
+
+        Raises:
+            StorageUnavailableError: a later attempt may succeed.
+            LostFileError: the file is missing or damaged.
+        """
+        return self.source.fetch(self)
+
+
 class Immutable(ABC):
-    """Bytes of a state that never change. Checkpoints recognize the object, so they neither copy nor compare them."""
+    """Bytes of a state that never change. Checkpoints refer to its `stored_file`, so they neither copy nor compare them."""
 
     size_bytes: int
+    stored_file: StoredFile | None = None
 
     @abstractmethod
     def read(self) -> Any:
         """Return the bytes, as a buffer."""
+
+    def pack(self) -> bytes:
+        """Return the content of its durable file."""
+        return bytes(self.read())
+
+    def mark_stored(self, file: StoredFile) -> None:
+        """Take note of an upload. It is called again if the file moves."""
+        self.stored_file = file
+
+
+class RemoteSegment(Immutable):
+    """A segment of a loaded checkpoint, for readers without a disk cache. Each read downloads its file."""
+
+    stored_file: StoredFile
+
+    def __init__(self, file: StoredFile) -> None:
+        self.size_bytes = file.size_bytes
+        self.stored_file = file
+
+    def read(self) -> bytes:
+        return self.stored_file.fetch()
 
 
 State = dict[str, "NDArray[Any] | Blocks | Immutable"]

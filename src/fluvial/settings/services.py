@@ -3,8 +3,10 @@
 from pathlib import Path
 from typing import Literal
 
-from pydantic import Field, SecretStr
+from pydantic import Field, SecretStr, field_validator
 
+from fluvial.errors import SettingsError
+from fluvial.paths import local_path, object_url
 from fluvial.settings.section import Section
 from fluvial.settings.servers import CassandraSettings, KafkaSettings, RegistrySettings
 
@@ -68,6 +70,28 @@ class WorkerSettings(Section):
     )
     view_disk_mb: int = Field(50_000, ge=1, description="the most that the views of one worker store there")
     view_memory_mb: int = Field(1024, ge=256, description="the most memory of the views of one worker")
+
+
+class StorageSettings(Section):
+    """The files of tables and views."""
+
+    url: str | None = Field(
+        None,
+        description="directory, or s3://, gs://, az:// or hdfs:// URL, that all workers, APIs and commands share; "
+        "unset: Kafka holds the files",
+    )
+
+    @field_validator("url")
+    @classmethod
+    def _check_url(cls, url: str | None) -> str | None:
+        if not url:
+            return None
+        try:
+            return object_url(url) or str(local_path(url).expanduser())
+        except SettingsError:
+            raise ValueError(
+                "use a directory, or an s3://, gs://, az:// or hdfs:// URL without options and credentials"
+            ) from None
 
 
 class SinkSettings(Section):
@@ -324,6 +348,7 @@ class Settings(Section):
     kafka: KafkaSettings = KafkaSettings()
     registry: RegistrySettings = RegistrySettings()
     cassandra: CassandraSettings = CassandraSettings()
+    storage: StorageSettings = StorageSettings()
     worker: WorkerSettings = WorkerSettings()
     sink: SinkSettings = SinkSettings()
     gateway: GatewaySettings = GatewaySettings()
