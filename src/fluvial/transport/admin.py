@@ -193,7 +193,12 @@ class KafkaAdmin:
 
     def last_stable_offset(self, place: PartitionId) -> int:
         """Return the end of a partition for readers of committed records."""
-        return int(self._list_offsets({place: OffsetSpec.latest()}, IsolationLevel.READ_COMMITTED)[place].offset)
+        return self.last_stable_offsets([place])[place]
+
+    def last_stable_offsets(self, places: Iterable[PartitionId]) -> dict[PartitionId, int]:
+        """Return the `last_stable_offset` of each partition."""
+        answers = self._list_offsets(dict.fromkeys(places, OffsetSpec.latest()), IsolationLevel.READ_COMMITTED)
+        return {place: answer.offset for place, answer in answers.items()}
 
     def newest_timestamps(self, places: Iterable[PartitionId]) -> dict[PartitionId, int]:
         """Return the greatest timestamp of each partition in epoch ms; −1 if it is empty. This needs Kafka 3.0."""
