@@ -15,7 +15,6 @@ from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.moved_sources import require_same_sources
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import awaits_identity, identify_from
-from fluvial.stream_apps.rebuilds import seed_name
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
@@ -99,10 +98,10 @@ class Assignment:
         stage = self.factory.new_stage(tp.topic, tp.partition)
         if snapshot is not None:
             self._check_identity(tp, snapshot)
-        if stage.rebuilds.lacks_seed(snapshot):
-            seed_id = StateId(seed_name(tp.topic), tp.partition, self.factory.settings.generation)
-            seeds = await asyncio.to_thread(self.checkpoints.store.load, [seed_id])
-            snapshot = stage.rebuilds.with_seed(snapshot, seeds.get(seed_id))
+        if seed_names := stage.rebuilds.list_missing_seeds(snapshot):
+            seed_ids = [StateId(name, tp.partition, self.factory.settings.generation) for name in seed_names]
+            seeds = await asyncio.to_thread(self.checkpoints.store.load, seed_ids)
+            snapshot = stage.rebuilds.with_seeds(snapshot, list(seeds.values()))
         if snapshot is not None:
             for name in await asyncio.to_thread(stage.restore, snapshot):
                 log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)

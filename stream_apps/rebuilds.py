@@ -1,6 +1,6 @@
 """What rebuilds mean for the stage of one partition: generations, and the records to skip."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -15,13 +15,17 @@ from fluvial.stream_apps.operators.batch import EVENT, FILTERED, StageBatch
 from fluvial.stream_apps.shared_state import attach_sources
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild
 from fluvial.transport.erased import NOTHING_ERASED, ErasedOffsets
+from fluvial.transport.gaps import MissingOffsetsError
 
 _NO_OFFSETS = np.zeros(0, np.int64)
 
 
-def seed_name(topic: str) -> str:
-    """Return the name of the checkpoints in which `fluvial apply` hands the state after a topic's archive to the workers."""
-    return f"{topic}@archive"
+def seed_name(topic: str, number: int = 0) -> str:
+    """Return the name of the checkpoints in which `fluvial apply` hands the first state of rebuilds to the workers.
+
+    ``number`` is a `Rebuild.seed`. Pipelines, which begin with the topic's archive, have none.
+    """
+    return f"{topic}@{number}@archive" if number else f"{topic}@archive"
 
 
 def operator_owners(plan: TopicPlan) -> dict[str, str]:
@@ -68,6 +72,11 @@ class StageRebuilds:
             for rebuild in deployment.rebuilds[owner].by_topic()
             if rebuild.topic == plan.topic and partition < len(rebuild.end_offsets)
         }
+        for step in plan.steps:
+            rebuild = self._rereading.get(step.name)
+            if rebuild is not None and rebuild.seed and step.source in self._skipped_by_views:
+                # Its first rows are the table's. Like the table, it removes erased ones when it reads their mark.
+                self._skipped_by_views[step.name] = self._skipped_by_views[step.source]
         self._first_offsets = {
             owner: by_topic[plan.topic][partition]
             for owner, by_topic in (first_offsets or {}).items()
@@ -115,17 +124,33 @@ class StageRebuilds:
                 components[name] = component
         return components
 
-    def lacks_seed(self, snapshot: Mapping[str, Any] | None) -> bool:
-        """Return whether a rebuild has begun with the archive, and a checkpoint has no state of it yet."""
-        seeded = {self._owners[name] for name, rebuild in self._rereading.items() if rebuild.archive}
-        stored = self.current_components(snapshot) if snapshot and seeded else {}
-        return bool(seeded - {self._owners.get(name) for name in stored})
+    def list_missing_seeds(self, snapshot: Mapping[str, Any] | None) -> list[str]:
+        """Return the seeds of the rebuilds of which a checkpoint has no state, the newest first."""
+        names = {seed_name(rebuild.topic, rebuild.seed) for rebuild in self._find_unseeded(snapshot).values()}
+        return sorted(names, reverse=True)
 
-    def with_seed(self, snapshot: Mapping[str, Any] | None, seed: Mapping[str, Any] | None) -> Mapping[str, Any] | None:
-        """Return a checkpoint with the states of a seed that it lacks."""
-        if seed is None or snapshot is None:
-            return seed or snapshot
-        return {**snapshot, "components": self.current_components(seed) | self.current_components(snapshot)}
+    def with_seeds(
+        self, snapshot: Mapping[str, Any] | None, seeds: Sequence[Mapping[str, Any]]
+    ) -> Mapping[str, Any] | None:
+        """Return a checkpoint with the states of seeds that it lacks.
+
+        Raises:
+            MissingOffsetsError: a view or table would start without its first rows.
+        """
+        for seed in seeds:
+            components = self.current_components(seed) | (self.current_components(snapshot) if snapshot else {})
+            # Without a valid revision, even an idle partition gets a checkpoint. `fluvial apply` waits for that.
+            snapshot = {**(snapshot or seed), "components": components, "revision": -1}
+        if names := sorted(name for name, rebuild in self._find_unseeded(snapshot).items() if rebuild.seed):
+            hint = f"run `fluvial apply --rebuild {','.join(names)}`. Until then, views keep their rows"
+            raise MissingOffsetsError((), hint, names, f"the checkpoint of {self._place} is lost or damaged")
+        return snapshot
+
+    def _find_unseeded(self, snapshot: Mapping[str, Any] | None) -> dict[str, Rebuild]:
+        seeded = {self._owners[name]: one for name, one in self._rereading.items() if one.archive or one.seed}
+        stored = self.current_components(snapshot) if snapshot and seeded else {}
+        stored_owners = {self._owners.get(name) for name in stored}
+        return {owner: rebuild for owner, rebuild in seeded.items() if owner not in stored_owners}
 
     def skip_same_events(self, table: str, view: str, first_offset: int) -> bool:
         """Return whether a table and a view ignore the same erased records from an offset on."""

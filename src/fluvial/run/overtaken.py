@@ -34,4 +34,4 @@ async def run_without_overtaken(
             log.error("Continuing with only %s: %s", remaining.worker.pipelines, error)
             settings = remaining
             # A copy, because the traceback would keep the state of the stopped worker.
-            first_error = first_error or MissingOffsetsError(error.gaps, error.hint or "", error.readers)
+            first_error = first_error or MissingOffsetsError(error.gaps, error.hint or "", error.readers, error.problem)

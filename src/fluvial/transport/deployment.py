@@ -16,6 +16,8 @@ from fluvial.settings import Settings
 from fluvial.transport.control import ControlTopic
 
 FORMAT = 1
+# Of a record with seeds. Version 0.3 must refuse it: its workers would start these views without the rows of their tables.
+SEEDED_FORMAT = 2
 APPLY_HINT = "run `fluvial plan`, then `fluvial apply`"
 _KEY = "deployment"
 
@@ -52,6 +54,7 @@ class RebuildInput:
     topic: str
     first_offsets: tuple[int, ...]
     end_offsets: tuple[int, ...]
+    seed: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,7 +75,7 @@ class AcceptedLoss:
 
 @dataclass(frozen=True, slots=True)
 class Rebuild:
-    """The newest rebuild of a pipeline or view, or of the copies in a declared rekeyed topic.
+    """The newest rebuild of a pipeline, view or stored table, or of the copies in a declared rekeyed topic.
 
     Attributes:
         digest: of the declaration that it computes.
@@ -91,8 +94,10 @@ class Rebuild:
         combines_partitions: whether keys have moved between partitions, so that a replay must combine their events.
         is_held: sinks leave its rows in the result topic, until `fluvial apply` has written those that were corrected.
         right: of a join, what is read of its right topic; ``topic`` is the left one.
-        tables: of a view, what is read of each table; ``topic`` is empty.
-        losses: of a view, why it is incomplete.
+        tables: of a view or stored table, what is read of each table; ``topic`` is empty.
+        losses: of a view or stored table, why it is incomplete.
+        seed: the number of the checkpoints with its state at ``first_offsets``, which `fluvial apply` has made from a stored
+            table. 0: there are none.
     """
 
     digest: str
@@ -113,6 +118,7 @@ class Rebuild:
     right: RebuildInput | None = None
     tables: tuple[RebuildInput, ...] = ()
     losses: tuple[AcceptedLoss, ...] = ()
+    seed: int = 0
 
     def by_topic(self) -> "list[Rebuild]":
         """Return itself for each topic that is read again, with the offsets of that topic."""
@@ -126,7 +132,8 @@ class Rebuild:
             return replace(self, **asdict(new))
         if self.right is not None and self.right.topic == new.topic:
             return replace(self, right=new)
-        return replace(self, tables=tuple(new if table.topic == new.topic else table for table in self.tables))
+        tables = (replace(new, seed=table.seed) if table.topic == new.topic else table for table in self.tables)
+        return replace(self, tables=tuple(tables))
 
     def as_removed(self) -> "Rebuild":
         """Return what is left of it when nothing is computed any more."""
@@ -204,6 +211,11 @@ def pack_deployment(deployment: DeploymentRecord) -> bytes:
     for name, rebuild in stored["rebuilds"].items():
         if losses := rebuild.pop("losses"):  # earlier versions ignore what is beside the rebuilds
             stored.setdefault("losses", {})[name] = losses
+        for part in filter(None, (rebuild, rebuild["right"], *rebuild["tables"])):
+            if part["seed"]:
+                stored["format"] = SEEDED_FORMAT
+            else:
+                del part["seed"]
         if not rebuild["tables"]:  # version 0.2 rejects attributes that it does not know
             del rebuild["tables"]
     return json.dumps(stored, separators=(",", ":")).encode()
@@ -216,9 +228,9 @@ def unpack_deployment(value: bytes, worker_generation: int) -> DeploymentRecord:
         TransportError: it has another format.
     """
     stored = json.loads(value)
-    if stored["format"] != FORMAT:
+    if stored["format"] not in (FORMAT, SEEDED_FORMAT):
         raise TransportError(
-            f"the record of the deployment has format {stored['format']}; this version reads format {FORMAT}",
+            f"the record of the deployment has format {stored['format']}; this version reads up to {SEEDED_FORMAT}",
             hint="install the version of fluvial with which `fluvial apply` was run",
         )
     rebuilds = {name: _unpack_rebuild(rebuild) for name, rebuild in stored["rebuilds"].items()}
@@ -239,4 +251,6 @@ def _unpack_rebuild(stored: Mapping[str, Any]) -> Rebuild:
 
 
 def _unpack_input(stored: Mapping[str, Any]) -> RebuildInput:
-    return RebuildInput(stored["topic"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]))
+    return RebuildInput(
+        stored["topic"], tuple(stored["first_offsets"]), tuple(stored["end_offsets"]), stored.get("seed", 0)
+    )

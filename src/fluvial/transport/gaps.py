@@ -138,9 +138,10 @@ class GapPolicy:
 class MissingOffsetsError(TransportError):
     """The log lacks records that are to be read next: ``gaps``. If it names ``readers``, only these need them."""
 
-    def __init__(self, gaps: Sequence[Gap], hint: str, readers: Sequence[str] = ()) -> None:
+    def __init__(self, gaps: Sequence[Gap], hint: str, readers: Sequence[str] = (), problem: str = "") -> None:
+        self.problem = problem or "; ".join(map(str, gaps))
         subject = f"{', '.join(readers)} cannot continue: " if readers else ""
-        super().__init__(subject + "; ".join(map(str, gaps)), hint=hint)
+        super().__init__(subject + self.problem, hint=hint)
         self.gaps = tuple(gaps)
         self.readers = tuple(readers)
 

@@ -100,7 +100,7 @@ def describe_losses(rebuild: Rebuild) -> list[str]:
     return [loss.description for loss in losses] + [
         f"up to {sum(table.first_offsets):,} records of {table.topic} that Kafka has deleted"
         for table in rebuild.tables
-        if any(table.first_offsets) and table.topic not in described_topics
+        if any(table.first_offsets) and not table.seed and table.topic not in described_topics
     ]
 
 

@@ -7,6 +7,7 @@ from fluvial.plan.steps import Step
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.table_schemas import list_record_key_columns
 
 # Followed by the name of a table: that of its step, its state and its rebuild.
 TABLE_PREFIX = "table:"
@@ -56,6 +57,19 @@ class TableStep(Step):
         hashed_types = [types[name] for name in (*table.identity_columns, *table.primary_key)]
         rules = (table.time, table.identity, table.primary_key, table.version, table.has_change_data, hashed_types)
         return digest_text(ascii(rules))
+
+    def describe(self) -> dict[str, str]:
+        table = self.table
+        parts = {
+            DIGEST: self.digest,
+            "record key": f"({', '.join(list_record_key_columns(table))})",
+            "time": table.time,
+            "identity": ", ".join(table.identity_columns),
+            "primary key": ", ".join(table.primary_key),
+            "version": "the database's log" if table.has_change_data else ", ".join(table.version),
+            "deleted": table.deleted,
+        }
+        return {part: text for part, text in parts.items() if text}
 
 
 @dataclass(frozen=True)

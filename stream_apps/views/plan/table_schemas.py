@@ -49,7 +49,7 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
     if table.primary_key:
         fields.append({"name": TOMBSTONE, "type": "boolean", "default": False, "doc": "Whether the key has no row."})
     rules = {
-        "record_key": _record_key(table),
+        "record_key": list_record_key_columns(table),
         "time": time,
         "not_null": [c.name for c in table.columns if not c.is_nullable or c.name in (time, *table.primary_key)],
         "primary_key": list(table.primary_key),
@@ -69,7 +69,11 @@ def table_topic(table: SqlTable) -> Topic:
     time = _event_time(table)
     identity = tuple(part for part in table.identity if part != time)
     has_time = time in table.identity
-    keys = [c for c in table.columns if [c.name] == _record_key(table) and c.name in (table.key, *table.primary_key)]
+    keys = [
+        c
+        for c in table.columns
+        if [c.name] == list_record_key_columns(table) and c.name in (table.key, *table.primary_key)
+    ]
     key = next((c.name for c in keys if _parse_type(c).carrier in ("string", "int", "long")), None)
     identity = (MICROS, *identity) if has_time else identity
     return Topic(table.topic, f"{NAMESPACE}.{table.name}", key, time or RECORD_TIME, identity, has_time, table.source)
@@ -97,7 +101,7 @@ def _event_time(table: SqlTable) -> str | None:
     return None if table.primary_key else next(times, None)
 
 
-def _record_key(table: SqlTable) -> list[str]:
+def list_record_key_columns(table: SqlTable) -> list[str]:
     """All versions of a row, and all repetitions of an event, must get to the same partition."""
     if table.key is not None:
         return [table.key]

@@ -134,10 +134,10 @@ def test_workers_continue_from_the_seed_of_an_archive() -> None:
     seed, log = stage_of(Stages(Declaration((WIDER,))), fine=rebuild), readings(stages, range(30))
     seed.process(fetch(seed, log, 0, 14))
     stage, snapshot = stage_of(stages, fine=rebuild), processed(FINE, OTHER)
-    assert stage.rebuilds.lacks_seed(snapshot)
-    assert stage.restore(stage.rebuilds.with_seed(snapshot, snapshot_of(seed))) == []
+    assert stage.rebuilds.list_missing_seeds(snapshot)
+    assert stage.restore(stage.rebuilds.with_seeds(snapshot, [snapshot_of(seed)])) == []
     assert counts(stage, stage.catch_up(fetch(stage, log, 14))) == [("fine", 10, 10, 1)]
-    assert not stage.rebuilds.lacks_seed(snapshot_of(stage))
+    assert not stage.rebuilds.list_missing_seeds(snapshot_of(stage))
 
 
 def deployed_as(snapshot: dict, log: Log | None = None, **rebuilds: Rebuild) -> Deployed:
