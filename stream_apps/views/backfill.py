@@ -40,9 +40,9 @@ class Backfill:
         self._later_changes.append(new_changes)
         inputs = self._read_parts()
         if not inputs and self._later_changes:
-            inputs = [self._later_changes.take()]
+            inputs = [self._later_changes.take(self._projection.measure)]
             if self._later_changes:  # more than arrives meanwhile, or a backlog would never let it end
-                inputs.append(self._later_changes.take())
+                inputs.append(self._later_changes.take(self._projection.measure))
         self._later_changes.spill()
         return self._projection.consolidate(pa.concat_tables(inputs)) if inputs else None
 

@@ -53,11 +53,16 @@ def unpack_events(packs: pa.Table, names: Sequence[str]) -> pa.Table:
 
 
 def can_wait(changes: pa.Table) -> bool:
-    """Return whether a backlog can add more to some changes before they are folded. It does not depend on the batches."""
+    """Return whether a backlog can add more to some changes before they are folded."""
+    return _measure_packs(changes) < WAITING_BYTES
+
+
+def _measure_packs(changes: pa.Table) -> int:
+    """Return their size as if each key and period had one pack, so that it does not depend on the batches."""
     items = pa.table({name: pc.list_flatten(changes[name]) for name in _find_lists(changes)})
     periods = PairIndex(numbers_of(changes, SCOPE), numbers_of(changes, POSITION))
     shared = take_rows(changes.drop_columns(items.schema.names), periods.first_rows)
-    return measure_rows(items) + measure_rows(shared) < WAITING_BYTES
+    return measure_rows(items) + measure_rows(shared)
 
 
 def _find_lists(packs: pa.Table) -> list[str]:
@@ -108,6 +113,9 @@ class Packer(Projection):
             if is_affected.any():
                 packs.append(self.project(take_rows(events, is_affected)))
         return pa.concat_tables(packs)
+
+    def measure(self, inputs: pa.Table) -> int:
+        return _measure_packs(inputs)
 
     def consolidate(self, inputs: pa.Table) -> pa.Table:
         removal_rows = np.flatnonzero(numbers_of(inputs, SIGN) == REMOVED)

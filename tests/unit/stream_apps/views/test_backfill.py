@@ -1,10 +1,21 @@
 """A view that begins with the stored rows of its tables equals one that has read all their records."""
 
 import random
+from datetime import timedelta
 
 import pytest
 
-from support.dataflows import Partitions, assert_same_rows, plan, random_records, rows_by_sql, use_tiny_thresholds
+from fluvial.stream_apps.views.nodes import portions
+from fluvial.stream_apps.views.tables import events
+from support.dataflows import (
+    START,
+    Partitions,
+    assert_same_rows,
+    plan,
+    random_records,
+    rows_by_sql,
+    use_tiny_thresholds,
+)
 
 VIEWS = {
     "fold": "SELECT meter, date_trunc('hour', t) AS hour, max(power) AS peak, count(*) AS n FROM readings GROUP BY ALL",
@@ -39,3 +50,26 @@ def test_updates_erasures_and_restarts_during_a_backfill(name, monkeypatch):
 
     records["readings"] = [row for row in records["readings"] if row["site"] != "north" and row["n"] != 3]
     assert_same_rows(list(partitions.rows.values()), rows_by_sql(view, records))
+
+
+def test_portions_of_later_changes_do_not_depend_on_how_the_log_was_fetched(monkeypatch):
+    monkeypatch.setattr(portions, "ROWS_PER_REFRESH", 1)
+    monkeypatch.setattr(portions, "BYTES_PER_REFRESH", 1_000)
+    monkeypatch.setattr(events, "SEALED_BYTES", 1)
+    view = plan(VIEWS["fold"])
+    readings = [{"meter": "a", "t": START + timedelta(milliseconds=number), "power": 1.0} for number in range(70)]
+
+    def list_results(fetched_records):
+        partitions = Partitions(view)
+        for reading in readings[:6]:
+            partitions.send("readings", [reading])
+        partitions.begin_with_tables()
+        results = []
+        for mark in range(6, 70, 8):
+            for begin in range(mark, mark + 8, fetched_records):
+                partitions.send("readings", readings[begin : begin + fetched_records])
+            partitions.refresh(is_backlog=False)
+            results.append(dict(partitions.rows))
+        return results
+
+    assert list_results(1) == list_results(8)
