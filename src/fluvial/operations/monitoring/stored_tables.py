@@ -3,12 +3,12 @@
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.format import Manifest
-from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.store import CheckpointFollower, StateId, checkpoint_topic
 from fluvial.stream_apps.views.plan.step import TableStep
+from fluvial.transport.admin import KafkaAdmin, partition_counts, partitions_of
 from fluvial.transport.offsets import PartitionId
 
 
@@ -28,13 +28,20 @@ class StoredTableStatus:
 
 
 def summarize_tables(settings: Settings, catalog: Catalog) -> list[StoredTableStatus]:
-    """Return the status of all tables that the workers store. Blocking; it raises what `read_deployed` does."""
+    """Return the status of all tables that the workers store. Blocking.
+
+    Raises:
+        ProvisioningError, TransportError, CheckpointError: Kafka does not answer, or a topic is missing.
+    """
     tables = catalog.select_tables(settings.worker.pipelines)
-    deployed = read_deployed(settings, {table.topic for table in tables})
-    ends = {
-        (topic, partition): end for topic, log in deployed.logs.items() for partition, end in enumerate(log.end_offsets)
-    }
-    return [summarize_table(TableStep(table), deployed.manifests, ends) for table in tables]
+    kafka = settings.kafka
+    checkpoints = kafka.topic(checkpoint_topic(settings.worker.group))
+    counts = partition_counts(kafka, {checkpoints, *(table.topic for table in tables)})
+    partitions = partitions_of({table.topic: counts[table.topic] for table in tables})
+    places = [StateId(topic, partition, settings.worker.generation) for topic, partition in partitions]
+    manifests = CheckpointFollower(kafka, checkpoints, counts[checkpoints], places).poll()
+    ends = KafkaAdmin.connect(kafka).end_offsets(partitions)
+    return [summarize_table(TableStep(table), manifests, ends) for table in tables]
 
 
 def summarize_table(
