@@ -32,9 +32,10 @@ DOUBLE_AGGREGATES = ("sum(x)", "min(x)", "max(x)", "avg(x)", "median(x)")
 
 
 class Grammar:
-    """Draws one view. ``earlier`` collects the other views that it reads, by name."""
+    """Draws one view. ``earlier`` collects the other views that it reads, whose names begin with ``prefix``."""
 
-    def __init__(self, seed):
+    def __init__(self, seed, prefix="v"):
+        self._prefix = prefix
         self._rng = random.Random(seed)
         self.earlier = {}
 
@@ -56,7 +57,7 @@ class Grammar:
 
     def _view(self, depth):
         query = self.draw_query(depth)
-        name = f"v{len(self.earlier)}"
+        name = f"{self._prefix}{len(self.earlier)}"
         self.earlier[name] = query
         return name
 

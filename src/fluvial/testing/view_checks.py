@@ -1,7 +1,7 @@
 """Checks what a simulated run has stored for a view; see `checks`."""
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import duckdb
@@ -38,7 +38,7 @@ class ViewChecks:
 
     def all(self) -> Iterator[str]:
         """Yield all violations."""
-        yield from self._check_versions()
+        yield from check_versions(self._view, self._read_topic(self._view.result_topic))
         yield from self._check_ledgers()
         yield from self._check_table()
         if self._view.declared.alert:
@@ -48,16 +48,6 @@ class ViewChecks:
         for log in self._simulation.kafka.topics[topic]:
             for record in log.records:
                 yield record, read_datum(record.value or b"", self._simulation.deployment.schemas[topic])
-
-    def _check_versions(self) -> Iterator[str]:
-        """Check that records with equal primary keys and versions are equal bit by bit, whoever has published them."""
-        layout = self._view.layout
-        fields = [*(layout.fields[name] for name in (*layout.partition_key, *layout.clustering)), *VERSION_FIELDS]
-        contents: dict[tuple[Any, ...], tuple[bytes | None, bool]] = {}
-        for record, row in self._read_topic(self._view.result_topic):
-            content = (record.value, DELETED_HEADER in dict(record.headers))
-            if contents.setdefault(tuple(row[field] for field in fields), content) != content:
-                yield f"I1: {self._view.name}: this version was also published with other values: {row}"
 
     def _check_alerts(self) -> Iterator[str]:
         """Check that each alert fires and ends in turn, whoever has published it, and that one is active for each row."""
@@ -76,7 +66,7 @@ class ViewChecks:
             if any(history[offset] == bool(number % 2) for number, offset in enumerate(sorted(history))):
                 yield f"I1: {view.name}: the alert of {identity} does not fire and end in turn: {history}"
         active = sum(history[max(history)] for history in histories.values())
-        rows = self._restore_rows(next(iter(self._simulation.repaired.values()))[view.name])
+        rows = decode_rows(self._view, next(iter(self._simulation.repaired.values()))[view.name])
         places = [place for place, column in enumerate(view.columns) if column.name in (*view.key, view.time)]
         expected = len({repr([row[place] for place in places]) for row in rows})
         if active != expected:
@@ -111,7 +101,7 @@ class ViewChecks:
         for replicas, tables in (*simulation.at_quorum.items(), *simulation.repaired.items()):
             if tables[name] not in checked:
                 checked.append(tables[name])
-                if difference := compare_rows(expected, self._restore_rows(tables[name])):
+                if difference := compare_rows(expected, decode_rows(self._view, tables[name])):
                     yield f"I8: the rows of {name} on {replicas} differ from its query: {difference}"
 
     def _compute_reference(self) -> list[Row]:
@@ -132,13 +122,26 @@ class ViewChecks:
             texts = [column.name for column in view.columns if carrier_type(column.type) != column.type]
             return list_rows(reference.compute(view.name, texts))
 
-    def _restore_rows(self, rows: Mapping[Key, RowCells]) -> list[Row]:
-        layout = self._view.layout
-        columns = {
-            name: pa.array(
-                [python_value(cells[name].value, cql_type) if name in cells else None for cells in rows.values()],
-                arrow_type(cql_type),
-            )
-            for name, cql_type in layout.cql_types.items()
-        }
-        return list_rows(restore_rows(layout, pa.table(columns)))
+
+def check_versions(view: PlannedView, results: Iterable[tuple[PlainRecord, dict[str, Any]]]) -> Iterator[str]:
+    """Check that records with equal primary keys and versions are equal bit by bit, whoever has published them."""
+    layout = view.layout
+    fields = [*(layout.fields[name] for name in (*layout.partition_key, *layout.clustering)), *VERSION_FIELDS]
+    contents: dict[tuple[Any, ...], tuple[bytes | None, bool]] = {}
+    for record, row in results:
+        content = (record.value, DELETED_HEADER in dict(record.headers))
+        if contents.setdefault(tuple(row[field] for field in fields), content) != content:
+            yield f"I1: {view.name}: this version was also published with other values: {row}"
+
+
+def decode_rows(view: PlannedView, rows: Mapping[Key, RowCells]) -> list[Row]:
+    """Return the values of a view's rows in the simulated Cassandra."""
+    layout = view.layout
+    columns = {
+        name: pa.array(
+            [python_value(cells[name].value, cql_type) if name in cells else None for cells in rows.values()],
+            arrow_type(cql_type),
+        )
+        for name, cql_type in layout.cql_types.items()
+    }
+    return list_rows(restore_rows(layout, pa.table(columns)))

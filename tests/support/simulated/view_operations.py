@@ -6,33 +6,24 @@ the operator gave `--incomplete`, and the operator only gives it after a refusal
 
 import asyncio
 import random
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from functools import cache
 from operator import itemgetter
-
-from faust.types import TP
 
 from fluvial import Declaration
 from fluvial.diagnostics.progress import no_report
 from fluvial.errors import FluvialError
 from fluvial.operations.erase import Erasure
 from fluvial.operations.rebuild.changes import PlanOptions
-from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.plan.graph import Catalog
-from fluvial.run.applying import Application
 from fluvial.run.erasing import wait_for_views
-from fluvial.sinks.tables import declared_target
 from fluvial.stream_apps.views.audit.reference import compare_rows
 from fluvial.testing.cassandra import python_value
-from fluvial.testing.inputs import encode_rows
-from fluvial.testing.kafka import HEARTBEAT_SECONDS
-from fluvial.testing.loop import StuckError, Trace
 from fluvial.testing.memory import Deployment
-from fluvial.testing.simulation import CHECKPOINTS, SINKS_GROUP, Message
+from fluvial.testing.simulation import CHECKPOINTS
 from fluvial.transport.gaps import MissingOffsetsError
 from support.deployment import configured
-from support.simulated.deployments import SimulatedDeployment
 from support.simulated.operations import draw_long_plan
 from support.simulated.runs import START_MS
 from support.simulated.shop import (
@@ -47,6 +38,7 @@ from support.simulated.shop import (
     write_select,
     write_sql,
 )
+from support.simulated.sql_deployments import SqlDeployment, ViolationError
 
 STEPS = (
     "add",
@@ -65,8 +57,6 @@ STEPS = (
 ORDERS_PER_BURST = 15
 # How long workers run in an unusual way: enough for a start and two checkpoints.
 EPISODE_SECONDS = 40
-# How long anything may take once the faults have ended.
-PATIENCE_SECONDS = 120
 
 
 def draw_steps(seed: int) -> list[str]:
@@ -83,11 +73,7 @@ def declare(sql: str) -> Deployment:
     return Deployment(Catalog([Declaration.from_sql(sql)]))
 
 
-class ViolationError(StuckError):
-    """Ends a run at the step that has gone wrong."""
-
-
-class OperatedViews(SimulatedDeployment):
+class OperatedViews(SqlDeployment):
     """Takes steps in turn: some of `STEPS`, and "expire", in which Kafka deletes what was processed."""
 
     def __init__(self, seed: int, steps: Sequence[str]) -> None:
@@ -101,8 +87,7 @@ class OperatedViews(SimulatedDeployment):
         plan = draw_long_plan(seed)
         # Damage is a step here, so that the model knows of it.
         plan = replace(plan, faults=tuple(fault for fault in plan.faults if fault.kind != "bit flip"))
-        super().__init__(plan, declare(write_sql(self._file)).catalog, "orders", Trace(keep=True), start_ms=START_MS)
-        self._result_topics = set(self.written)
+        super().__init__(plan, declare(write_sql(self._file)).catalog, START_MS)
         self._traffic = asyncio.Lock()
         self._order_ids: dict[bytes, int] = {}
         self._expired_order_ids: set[int] = set()
@@ -159,11 +144,6 @@ class OperatedViews(SimulatedDeployment):
     async def _send_customer(self, name: str) -> None:
         await self._send([self._encode("customers", self._shop.draw_customer(name))])
 
-    def _encode(self, topic: str, row: Row) -> Message:
-        schema = self.catalog.schema_of(topic)
-        (record,) = encode_rows([row], topic, schema, self.registry.schema_id(f"{topic}-value", schema))
-        return Message(self.loop.time(), record.key, record.value, self.rng.choice([1, 1, 1, 2]), topic)
-
     # --- steps
 
     async def _add(self) -> None:
@@ -201,16 +181,9 @@ class OperatedViews(SimulatedDeployment):
                 raise ViolationError(f"{table} has rows of {name} after the erasure")
 
     async def _expire(self, absent_views: Collection[str] = ()) -> None:
-        """Let the records grow old that the running views have processed and checkpointed, and that the sinks have written."""
-        ends = await self._wait_for_checkpoints(absent_views)
-        # No pause lasts as long as the retention, so zombies learn first that they have lost their partitions.
-        await self._wait_until_none(lambda: [one.name for one in self.processes if one.alive and one.paused])
-        await asyncio.sleep(HEARTBEAT_SECONDS)
+        await self._delete_processed_records(absent_views)
         self._stranded_views.update(absent_views)
         self._suspended_selects = {}
-        for tp, end in ends.items():
-            written = self.group(SINKS_GROUP).committed.get(tp, 0) if tp.topic in self._result_topics else end
-            self.brokers.expire(*tp, min(end, written))
         async with self._traffic:
             remaining = {record.value for log in self.kafka.topics["orders"] for record in log.records}
             self._expired_order_ids = {number for value, number in self._order_ids.items() if value not in remaining}
@@ -291,7 +264,7 @@ class OperatedViews(SimulatedDeployment):
     def _restart(self, file: SqlFile, pipelines: str = "") -> None:
         """Stop workers and sinks. They start again with this file and this value of `--pipelines`."""
         self.trace.note(f"restart with {file} {pipelines}")
-        self._install(file)
+        self._install(declare(write_sql(file)))
         self.settings = configured(self.settings, worker={"pipelines": pipelines})
         for service in self.services:
             if service.app is not None and not service.app.stopping.is_set():
@@ -299,18 +272,12 @@ class OperatedViews(SimulatedDeployment):
             elif service.kind != "gateway" and service.process is not None:
                 service.process.kill()  # it idles, or would go on with fewer views of the former file
 
-    def _install(self, file: SqlFile) -> None:
-        self.deployment = declare(write_sql(file))
-        self.catalog = self.deployment.catalog
-        self.written = {result.result_topic: declared_target(result) for result in self.catalog.select_results()}
-        self._result_topics.update(self.written)
-
     async def _apply(self, file: SqlFile, options: PlanOptions | None = None) -> None:
         """Apply a file. If that is refused, either accept the loss, or return to the deployed file."""
         stored_selects = self._suspended_selects | {name: write_select(self._file, name) for name in self._file}
         new_views = {name for name in file if write_select(file, name) != stored_selects.get(name)}
         self.trace.note(f"declared: {file}")
-        self._install(file)
+        self._install(declare(write_sql(file)))
         options = options or PlanOptions(drop_removed=self._choices.random() < 0.5)
         refused_views = await self._run_apply(options)
         if refused_views != (new_views if self._expired_order_ids else set()):
@@ -342,24 +309,6 @@ class OperatedViews(SimulatedDeployment):
         self._waived_order_ids |= dict.fromkeys(views, self._expired_order_ids)
         if refused_views := await self._run_apply(replace(options, incomplete=True)):
             raise ViolationError(f"`apply --incomplete` refuses {sorted(refused_views)}")
-
-    async def _run_apply(self, options: PlanOptions) -> set[str]:
-        """Return the views because of which the command has refused to change anything."""
-        refused_views = set()
-
-        def apply() -> None:
-            plan = plan_changes(self.settings, self.catalog, options)
-            for change in plan.changes:
-                self.trace.note(f"plan: {change.action} {change.name} {change.reasons}")
-            refused_views.update(change.name for change in plan.changes if change.needs)
-            if not refused_views:
-                self._highest_cents = None
-                application = Application(self.settings, self.catalog, plan)
-                application.start()
-                application.finish()
-
-        await self.run_command("apply", apply)
-        return refused_views
 
     # --- checks
 
@@ -394,32 +343,6 @@ class OperatedViews(SimulatedDeployment):
         self._highest_cents = self._highest_cents or {}
         self.trace.note("all views equal SQL")
 
-    async def _wait_until_none(self, find_problems: Callable[[], Iterable[str]]) -> None:
-        deadline = max(self.loop.time(), self.plan.duration) + PATIENCE_SECONDS
-        while problems := list(find_problems()):
-            if self.loop.time() > deadline or self._shrunk_rows or self.unexpected_exits:
-                raise ViolationError("; ".join(problems))
-            await asyncio.sleep(2)
-
-    async def _wait_for_checkpoints(self, absent_views: Collection[str]) -> dict[TP, int]:
-        """Return the present end offsets of all topics, once the checkpoints of the other views cover them."""
-        self._tick(self.kafka.now_ms)  # so that no older checkpoint does
-        ends = {
-            TP(topic, partition): log.end
-            for topic in self.brokers.topic_ids
-            for partition, log in enumerate(self.kafka.topics[topic])
-        }
-        await self._wait_until_none(lambda: self._find_unprocessed(ends, absent_views))
-        return ends
-
-    def _find_unprocessed(self, ends: dict[TP, int], absent_views: Collection[str]) -> Iterator[str]:
-        ledgers = {TP(state.topic, state.partition): ledger for state, _, ledger in self.ledgers()}
-        for view in (view for view in self.catalog.views if view.name not in absent_views):
-            for tp, end in ends.items():
-                covered = ledgers.get(tp, {}).get(view.name, {}).get("covered", 0)
-                if tp.topic in view.topics.values() and covered < end:
-                    yield f"the checkpoint of {view.name} covers {covered} of {end} in {tp.topic}[{tp.partition}]"
-
     def _compute_views(self) -> dict[str, list[Row]]:
         return {
             view: self._shop.compute_rows(self._file, view, self._waived_order_ids.get(view, ())) for view in self._file
@@ -438,12 +361,12 @@ class OperatedViews(SimulatedDeployment):
         rows = self.cassandra.read(table, self.cassandra.replicas).values()
         return [{name: python_value(cell.value, types[name]) for name, cell in cells.items()} for cells in rows]
 
+    def _begin_rebuild(self) -> None:
+        self._highest_cents = None
+
+    def _list_failures(self) -> list[str]:
+        return [*self._shrunk_rows.values(), *super()._list_failures()]
+
     def find_violations(self) -> list[str]:
         """Return what is wrong after the run."""
-        failures = [
-            *self._shrunk_rows.values(),
-            *self.unexpected_exits,
-            *self.loop.crashes,
-            *filter(None, [self.stuck]),
-        ]
-        return failures or list(self._find_differences(self._compute_views()))
+        return self._list_failures() or list(self._find_differences(self._compute_views()))
