@@ -92,7 +92,7 @@ class Deployment:
             PipelineError: no pipeline reads the topic, or there are several and none is named.
         """
         sources = [name for name, plan in self.plans.items() if plan.upstream is None]
-        with_readers = [name for name in sources if self.plans[name].steps != self.plans[name].tables]
+        with_readers = [name for name in sources if self.plans[name].steps != self.plans[name].tables] or sources
         if topic is None and len(with_readers) == 1:
             return with_readers[0]
         if table := self.catalog.tables.get(topic or ""):

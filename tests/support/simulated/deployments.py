@@ -39,6 +39,7 @@ from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import connect
+from fluvial.stream_apps.views.tables.reader import _run_to_end
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker
 from fluvial.testing.app import SimulatedApp
@@ -207,6 +208,7 @@ class SimulatedDeployment(Simulation):
             execute_concurrent_with_args: cql_session.execute_concurrent_with_args,
             CassandraWriter: partial(CassandraWriter, clock=self.loop.time, rng=self.rng),
             time: blocking.VirtualTime(self.kafka),
+            _run_to_end: blocking.wait_for,
             owns_process: lambda: False,
             warm_up: lambda *arguments: None,
         }
