@@ -130,3 +130,15 @@ def test_earlier_statements_are_recalled_and_those_of_a_key_are_forgotten_with_i
     expect(history).to_have_count(1)
     page.evaluate("import('/static/js/api.js').then((api) => api.useApiKey('second'))")
     assert "SELECT" not in page.evaluate("JSON.stringify([localStorage, sessionStorage])")
+
+
+def test_a_stored_table_is_listed_and_its_warnings_are_shown(opened: OpenedPage) -> None:
+    opened.api.views = "CREATE TABLE rooms (room VARCHAR PRIMARY KEY);"
+    columns = [{"name": "room", "type": "text"}]
+    opened.api.result = {"columns": columns, "rows": [["a"]], "truncated": False, "zone": "UTC", "warnings": [MARKUP]}
+    page = opened.go("/?view=sql")
+    page.locator(".schema summary").get_by_text("rooms").click()
+    page.get_by_role("link", name="Show some rows").click()
+
+    expect(page.locator(".verdict")).to_have_text(f"Warning: {MARKUP}")
+    assert opened.api.statements == [{"sql": "SELECT *\nFROM rooms\nLIMIT 100"}]

@@ -13,6 +13,8 @@ if TYPE_CHECKING:
     from fluvial.serving.web.keys import KeyFile, StoredKey
     from fluvial.settings import Settings
 
+_WILDCARDS = {"all": "every table of results", "raw:all": "the raw rows of every table"}
+
 
 def register(app: typer.Typer) -> None:
     """Add the commands."""
@@ -29,7 +31,10 @@ def add(
     prefix: Annotated[str, typer.Option(help="Restrict it to sensor or author ids with this prefix.")] = "",
     rate: Annotated[float, typer.Option(min=0, help="Events per second; 0 is the gateway's setting.")] = 0.0,
     read: Annotated[
-        list[str] | None, typer.Option(help="A table that it may read through the API, or all; can be repeated.")
+        list[str] | None,
+        typer.Option(
+            help="A view or pipeline that it may read, or all; raw:TABLE or raw:all for tables. Can be repeated."
+        ),
     ] = None,
     requests: Annotated[float, typer.Option(min=0, help="Requests per second; 0 is the API's setting.")] = 0.0,
     expires: Annotated[
@@ -40,10 +45,11 @@ def add(
     """Create an API key.
 
     It is shown once; only its digest is stored. A key with --prefix can only publish events with such ids, and only
-    read their rows and alerts, in tables whose key starts with the id.
+    read their rows and alerts, in tables whose key starts with the id. --read all does not include the rows of tables.
 
     Example: fluvial keys add plant-7 --topic iot.readings --prefix plant-7/
     Example: fluvial keys add analysts --read all
+    Example: fluvial keys add engineers --read all --read raw:readings
     Example: fluvial keys add visitors --read sensor_hour --expires 90d
     """
 
@@ -57,7 +63,7 @@ def add(
         return
     typer.echo(f"{key}\n")
     publishing = f"publish to {', '.join(topics)}"
-    reading = "read every table" if "all" in readable else f"read {', '.join(readable)}"
+    reading = f"read {', '.join(_WILDCARDS.get(table, table) for table in readable)}"
     may = " and ".join(what for what, named in ((publishing, topics), (reading, tables)) if named)
     may += f", only for ids that begin with {prefix!r}" if prefix else ""
     may += f", until {iso(until)}" if until else ""
@@ -124,18 +130,21 @@ def _by_id(settings: "Settings", tables: tuple[str, ...]) -> tuple[str, ...]:
         ApiKeyError: a table cannot be restricted by a prefix.
     """
     from fluvial.serving.api.access import series_by_id
-    from fluvial.serving.web.keys import ALL_TABLES, ApiKeyError
+    from fluvial.serving.web.keys import ALL_RAW_TABLES, ALL_TABLES, RAW_PREFIX, ApiKeyError, raw_permission
     from fluvial.stream_apps.loading import load_catalog
 
     catalog = load_catalog(settings)
     by_id = series_by_id(catalog, settings.gateway.pseudonyms).tables
+    raw_by_id = {name for name in by_id if name.startswith(RAW_PREFIX)}
+    wildcards = {ALL_TABLES: (*sorted(by_id - raw_by_id), "alerts"), ALL_RAW_TABLES: sorted(raw_by_id)}
     if ALL_TABLES in tables:
-        return (*sorted(by_id), "alerts")
+        tables = (ALL_TABLES, *(name for name in tables if name.startswith(RAW_PREFIX)))
+    declared = {*(pipeline.name for pipeline in catalog.pipelines), *map(raw_permission, catalog.tables)}
     # Tables that are not declared here are checked by the API.
-    whole = [t for t in tables if t == "pipeline" or (t not in by_id and t in {p.name for p in catalog.pipelines})]
+    whole = [t for t in tables if t == "pipeline" or (t not in by_id and t in declared)]
     if whole:
         raise ApiKeyError(
             f"a prefix cannot restrict {', '.join(whole)}: their rows are not kept by id",
             hint=f"remove --prefix, or use --read with {', '.join(sorted(by_id))}",
         )
-    return tables
+    return tuple(name for table in tables for name in wildcards.get(table, [table]))

@@ -40,9 +40,9 @@ def sql(
         float | None, typer.Option(help="Time limit of a statement in seconds. [default: sql.timeout_seconds]")
     ] = None,
 ) -> None:
-    """Run SQL over results, alerts, lookups and archives.
+    """Run SQL over tables, results, alerts, lookups and archives.
 
-    Statements can only read. Their conditions on keys and time decide what is read from Cassandra. SHOW TABLES lists the
+    Statements can only read. Their conditions on keys and time decide what is read. SHOW TABLES lists the
     tables, and DESCRIBE their columns. At the prompt, end each statement with a semicolon, and leave with Ctrl-D.
 
     Example: fluvial sql "SELECT sensor_id, max(max) FROM sensor_hour WHERE window_start > now() - INTERVAL 7 DAY GROUP BY 1"
@@ -105,6 +105,7 @@ def print_result(database: "Database", statement: str, options: "Options", fmt: 
     from fluvial.serving.output.tabular import atomic_file, write
     from fluvial.serving.sql import LimitError
 
+    options = replace(options, warn=lambda text: typer.echo(f"Warning: {text}", err=True))
     with ExitStack() as stack:
         # A progress bar would be drawn between the rows that a terminal gets.
         if fmt == "table" or output is not None or not sys.stdout.isatty():

@@ -222,7 +222,7 @@ class Fluvial:
         return await asyncio.to_thread(read_rows)
 
     async def sql(self, statement: str, *, zone: str | None = None, max_read: int | None = None) -> pa.Table:
-        """Return the result of a statement over the tables, lookups and alerts, like ``fluvial sql``.
+        """Return the result of a statement over tables, results, lookups and alerts, like ``fluvial sql``.
 
         Args:
             statement: one SELECT in DuckDB's dialect.

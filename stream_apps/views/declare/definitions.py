@@ -92,6 +92,14 @@ class SqlTable:
         """All columns that the identity names."""
         return tuple(name for part in self.identity for name in ((part,) if isinstance(part, str) else part))
 
+    @property
+    def scope_columns(self) -> tuple[str, ...]:
+        """The columns by whose hash its files are sorted, in the rows where none of them is null."""
+        if self.primary_key:
+            return self.primary_key
+        is_own_index = self.time in self.identity and self.identity == self.identity_columns
+        return tuple(name for name in self.identity_columns if name != self.time) if is_own_index else ()
+
 
 @dataclass(frozen=True, slots=True)
 class ViewAlert:

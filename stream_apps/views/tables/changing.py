@@ -43,6 +43,7 @@ class ChangingTable(StoredTable):
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
         del offsets  # the order of the records suffices
+        self.note_keys(records)
         return self._replace_versions(with_sign(records, ADDED)).drop_columns([SCOPE, POSITION])
 
     def erase(self, find_erased: Callable[[pa.Table], Mask]) -> pa.Table:
@@ -58,6 +59,11 @@ class ChangingTable(StoredTable):
         begin, end = self._list_bounds()[number : number + 2]
         rows = pa.concat_tables([self.store.empty, *self.store.scan((begin, end))])
         return self._without_deleted(rows).drop_columns([SCOPE, POSITION])
+
+    def look_up(self, scopes: I64) -> pa.Table:
+        """Return the rows whose primary keys have some ascending hashes."""
+        positions = np.zeros_like(scopes)
+        return self._without_deleted(self.store.read(Regions(scopes, positions, positions)))
 
     def _list_bounds(self) -> list[Key | None]:
         """Return where the files of the largest run begin. Keys are hashes, so the other runs are spread alike."""

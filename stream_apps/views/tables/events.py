@@ -54,6 +54,7 @@ class EventTable(StoredTable):
         return stores
 
     def apply(self, records: pa.Table, offsets: I64) -> pa.Table:
+        self.note_keys(records)
         events = with_sign(with_columns(records, {ID: offsets << _PARTITION_BITS | self.partition}), ADDED)
         index = self.stores.get(IDENTITIES, self.store)
         if self.declared.identity:

@@ -32,6 +32,7 @@ from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.schedule import cut_batch
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.views.tables.batches import apply_parts, open_table
+from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
@@ -99,9 +100,9 @@ class TableReader:
         self._workspace = open_workspace(worker.view_cache_dir, worker.view_memory_mb, worker.view_disk_mb)
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._resources = ExitStack()
-        self._decoder = Decoder(
-            catalog.schema_of(self._topic), self._resources.enter_context(Registry(settings.registry))
-        )
+        self._registry = self._resources.enter_context(Registry(settings.registry))
+        self._avro_schema = catalog.schema_of(self._topic)
+        self._decoder = Decoder(self._avro_schema, self._registry)
         self._given_deployment = deployment
         self.deployment = deployment or DeploymentRecord(worker.generation)
         self.check: Callable[[], None] = ignore_progress
@@ -167,6 +168,10 @@ class TableReader:
         advanced = dict(partitions)
         self._advance(advanced, end_offsets)
         return advanced
+
+    def find_lacks(self, tables: Sequence[StoredTable]) -> TableLacks:
+        """Return what the partitions that it has read lack."""
+        return find_lacks(self._step.table, self._avro_schema, [table.history for table in tables], self._registry)
 
     def _follow_deployment(self) -> dict[int, int]:
         """Begin again if there was a rebuild or an erasure, and return the ends of the checkpoint topic."""

@@ -17,12 +17,15 @@ from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.history import TableHistory
+from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
 from fluvial.stream_apps.views.workspace import Workspace
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
 # The names of the store with the rows, and of the array with the history.
 ROWS = "rows"
 HISTORY = "history"
+# Followed by the name of the key column, because it says nothing about another one.
+KEY_DIVISOR = "key_divisor"
 
 
 class StoredTable(ABC):
@@ -31,6 +34,7 @@ class StoredTable(ABC):
     Attributes:
         schema: that of the records that `apply` takes.
         stores: `ROWS`, and any index.
+        key_divisor: says which keys it can have; see `key_placement`.
     """
 
     def __init__(self, table: SqlTable, workspace: Workspace, partition: int) -> None:
@@ -40,6 +44,7 @@ class StoredTable(ABC):
         self.history = TableHistory({column.name: column.type for column in table.columns})
         self.schema = self._derive_schema({**self.history.types, **self._hidden_record_types})
         self.stores = self._open_stores()
+        self.key_divisor = ANY_KEY
 
     @property
     def store(self) -> Store:
@@ -73,6 +78,12 @@ class StoredTable(ABC):
     def read_part(self, number: int) -> pa.Table:
         """Return some rows as additions. The files decide where parts end, but not the order of the rows."""
 
+    def note_keys(self, rows: pa.Table) -> None:
+        """Include the keys of rows in `key_divisor`, before these are stored."""
+        if self.declared.key in rows.schema.names:
+            divisor = self.key_divisor if self.store.runs else FIRST_DIVISOR
+            self.key_divisor = include_keys(divisor, rows[self.declared.key], self.partition)
+
     def scan(self) -> Iterator[pa.Table]:
         """Yield all parts that have rows."""
         return (rows for rows in map(self.read_part, range(self.count_parts())) if len(rows))
@@ -90,6 +101,8 @@ class StoredTable(ABC):
     def state(self) -> State:
         """Return the state, for a checkpoint."""
         state: State = {HISTORY: np.frombuffer(json.dumps(self.history.to_json()).encode(), np.uint8)}
+        if self.key_divisor != ANY_KEY:
+            state[f"{KEY_DIVISOR}.{self.declared.key}"] = np.array([self.key_divisor], np.int64)
         for name, store in self.stores.items():
             state |= with_prefix(name, store.state())
         return state
@@ -100,6 +113,7 @@ class StoredTable(ABC):
         declared_types = {column.name: column.type for column in self.declared.columns}
         self.history = replace(history, types={**history.types, **declared_types})
         self.stores = self._open_stores()
+        self.key_divisor = int(arrays.get(f"{KEY_DIVISOR}.{self.declared.key}", [ANY_KEY])[0])
         for name, store in self.stores.items():
             store.restore(part_of(name, arrays))
 

@@ -12,7 +12,7 @@ from fluvial.serving.api.problems import ApiError
 from fluvial.serving.query import key_text
 from fluvial.serving.sql import Permissions
 from fluvial.serving.web.access_log import log_user
-from fluvial.serving.web.keys import Grant, RateLimiter
+from fluvial.serving.web.keys import Grant, RateLimiter, raw_permission
 from fluvial.sinks.tables import READINGS_TOPIC, readings_target
 from fluvial.stream_apps.pipelines.plan.lineage import event_topic_of, lineage
 from fluvial.stream_apps.views.plan.planned import PlannedView
@@ -262,7 +262,12 @@ def series_by_id(catalog: Catalog, pseudonyms: str) -> SeriesById:
     tables = [(id_by_pipeline.get(p.name), p.table) for p in catalog.pipelines]
     tables.append((ids.get(catalog.kafka.topic(READINGS_TOPIC)), readings_target(0).table))
     views = {view.name for view in catalog.views if _is_by_id(view, ids)}
+    stored = {
+        raw_permission(name)
+        for name, table in catalog.tables.items()
+        if table.key and ids.get(table.topic) == (table.key,)
+    }
     return SeriesById(
-        tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views,
+        tables=frozenset(table.name for own, table in tables if own == table.partition_key[:1]) | views | stored,
         alerts=frozenset(p.name for p in catalog.pipelines if id_by_pipeline.get(p.name) == p.key[:1]) | views,
     )

@@ -6,6 +6,7 @@ from fluvial.plan.graph import Catalog
 from fluvial.serving.api.access import ReadAccess, series_by_id
 from fluvial.serving.api.declared_graph import GraphNode, describe_graph
 from fluvial.serving.api.declared_tables import RAW_READINGS, DeclaredTable, describe_declared_tables
+from fluvial.serving.web.keys import raw_permission
 from fluvial.settings import Settings
 from fluvial.stream_apps.shipped import DECLARATION as SHIPPED
 from fluvial.stream_apps.shipped import SENSOR_LATEST
@@ -21,11 +22,19 @@ class DeclaredView(BaseModel):
     sql_types: dict[str, str] = Field(description="by column")
 
 
+class DeclaredStoredTable(BaseModel):
+    """A table of events or a changing table, which SQL can read."""
+
+    name: str
+    sql_types: dict[str, str] = Field(description="by column")
+
+
 class DeclarationAnswer(BaseModel):
     """The pipelines and views that run."""
 
     tables: list[DeclaredTable] = []
     views: list[DeclaredView] = []
+    stored_tables: list[DeclaredStoredTable] = []
     graph: list[GraphNode] | None = Field(None, description="null if the caller may not read `pipeline`")
     rules: list[str] = Field([], description="the alert rules whose alerts the caller may read")
 
@@ -53,6 +62,7 @@ class DeclarationAnswer(BaseModel):
                 for view in self.views
                 if access.may_read(view.name)
             ],
+            stored_tables=[table for table in self.stored_tables if access.may_read(raw_permission(table.name))],
             graph=self.graph if access.may_read("pipeline") else None,
             rules=self.rules if access.grant.may_read("alerts") else [],
         )
@@ -75,6 +85,10 @@ def describe_declaration(settings: Settings, catalog: Catalog) -> DeclarationAns
         views=[
             DeclaredView(name=view.name, sql=view.declared.select, sql_types=dict(view.layout.columns))
             for view in views
+        ],
+        stored_tables=[
+            DeclaredStoredTable(name=table.name, sql_types={column.name: column.type for column in table.columns})
+            for table in catalog.select_tables(settings.worker.pipelines)
         ],
         graph=graph,
         rules=[node.name for node in graph if node.kind == "rule"],

@@ -32,6 +32,9 @@ ColumnType = Literal["timestamp", "date", "integer", "number", "boolean", "text"
 MAX_BODY_BYTES = 1 << 20
 # A larger result is encoded in a thread.
 SMALL_CELLS = 10_000
+WARNING_HEADER = "Fluvial-Warning"
+# Proxies refuse responses with long headers.
+MAX_WARNING_LENGTH = 2_000
 
 
 class SqlBody(Parameters):
@@ -62,6 +65,7 @@ class SqlAnswer(BaseModel):
     rows: list[list[Any]]
     truncated: bool
     zone: str
+    warnings: list[str] = Field([], description="why it may be incomplete; absent if there is no reason")
 
 
 _BODY = {"requestBody": {"required": True, "content": {"application/json": {"schema": SqlBody.model_json_schema()}}}}
@@ -85,7 +89,8 @@ async def sql(
 ) -> Response:
     """The result of one statement, which can only read, and only what the API key may read.
 
-    JSON responses have at most `limit` rows; ndjson, csv and arrow have all rows, unless there is a limit.
+    JSON responses have at most `limit` rows; ndjson, csv and arrow have all rows, unless there is a limit. If a table
+    lacks a part of its history, the header `Fluvial-Warning` says which.
     """
     body = await _read_body(request)
     form = formats.negotiate(body.format, request.headers.get("accept"))
@@ -93,7 +98,16 @@ async def sql(
     if api.sql is None:
         raise ApiError("unavailable", "this API has no SQL", hint="use /v1/query")
     types: Literal["exact", "plain"] = "exact" if form == "arrow" else "plain"
-    options = Options(body.zone, body.max_read, '"max_read": {}', access.permissions, types, zone_option='"zone": "{}"')
+    warnings: list[str] = []
+    options = Options(
+        body.zone,
+        body.max_read,
+        '"max_read": {}',
+        access.permissions,
+        types,
+        zone_option='"zone": "{}"',
+        warn=warnings.append,
+    )
     is_packed = formats.accepts_gzip(request.headers.get("accept-encoding"))
     headers = {"Cache-Control": "no-store", "Vary": "Accept, Accept-Encoding"}
     check_key = KeyCheck(access)
@@ -105,9 +119,11 @@ async def sql(
         max_rows = limit + 1 if limit and form == "json" else limit
         rows, zone = await _while_connected(request, api.sql.run(body.sql, options, reservation, max_rows))
         check_key()
+        if warnings:
+            headers[WARNING_HEADER] = "; ".join(warnings).encode("unicode_escape").decode()[:MAX_WARNING_LENGTH]
         api.counts.rows.labels("sql").inc(len(rows[:limit]))
         if form == "json":
-            arguments = (rows[:limit], len(rows[:limit]) < len(rows), zone)
+            arguments = (rows[:limit], len(rows[:limit]) < len(rows), zone, warnings)
             is_small = rows.num_rows * rows.num_columns <= SMALL_CELLS
             content = _json(*arguments) if is_small else await api.in_thread(_json, *arguments)
             if is_packed and len(content) >= MIN_GZIP_BYTES:
@@ -180,7 +196,7 @@ async def _while_connected(request: Request, work: Awaitable[T]) -> T:
         waiting.cancel()
 
 
-def _json(rows: pa.Table, is_truncated: bool, zone: str) -> bytes:
+def _json(rows: pa.Table, is_truncated: bool, zone: str, warnings: list[str]) -> bytes:
     columns = [{"name": field.name, "type": _column_type(field.type)} for field in rows.schema]
     texts = (
         formats.join_texts(pc.binary_join_element_wise(*map(formats.json_cells, batch.columns), ","), "],[")
@@ -188,7 +204,10 @@ def _json(rows: pa.Table, is_truncated: bool, zone: str) -> bytes:
         if len(batch)
     )
     arrays = ",".join(f"[{text}]" for text in texts)
-    return f'{{"columns":{dumps(columns)},"rows":[{arrays}],"truncated":{dumps(is_truncated)},"zone":{dumps(zone)}}}'.encode()
+    facts = f'"truncated":{dumps(is_truncated)},"zone":{dumps(zone)}'
+    if warnings:
+        facts += f',"warnings":{dumps(warnings)}'
+    return f'{{"columns":{dumps(columns)},"rows":[{arrays}],{facts}}}'.encode()
 
 
 def _column_type(kind: pa.DataType) -> ColumnType:

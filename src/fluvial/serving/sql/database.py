@@ -2,6 +2,7 @@
 
 import difflib
 import itertools
+import logging
 import math
 import threading
 import time
@@ -29,10 +30,13 @@ from fluvial.serving.sql.sandbox import Deadline, Sandbox, SandboxPool, Types
 from fluvial.serving.sql.sources import Permissions, Scan, Source, WholeTable
 from fluvial.serving.sql.statements import References, check_text, find_position, find_references, nested_too_deeply
 from fluvial.serving.sql.store import CassandraStore, Store
-from fluvial.serving.sql.tables import SqlTable, find_tables
+from fluvial.serving.sql.tables import SqlTable, StoredTables, find_tables
 from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
+from fluvial.serving.web.keys import RAW_PREFIX
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
+
+log = logging.getLogger(__name__)
 
 TABLES_SECONDS = 1.0
 # A table that is read more quickly shows no progress.
@@ -72,6 +76,7 @@ class Options:
         timeout_seconds: a time limit, if it is shorter than ``sql.timeout_seconds``.
         macros: DDL of macros that the statement calls. It is not checked, so it must contain no text of a user.
         reserve: gets the size in bytes of a growing result in `Database.collect`, and raises an error to refuse it.
+        warn: gets each reason why the result may be incomplete, before its first row.
     """
 
     zone: str | None = None
@@ -87,6 +92,7 @@ class Options:
     timeout_seconds: float = math.inf
     macros: str = ""
     reserve: Callable[[int], None] = lambda _: None
+    warn: Callable[[str], None] = log.warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +115,7 @@ class Database:
         self.settings = settings.sql
         self._store = store or CassandraStore(session, settings.cassandra.keyspace)
         self._find_tables = partial(find_tables, self._store, settings, catalog)
+        self._stored = StoredTables(settings, catalog)
         self._tables: tuple[float, Mapping[str, SqlTable]] = (-math.inf, {})
         self._sandboxes = SandboxPool(settings.sql.memory_mb, settings.sql.concurrency)
 
@@ -119,8 +126,9 @@ class Database:
         self.close()
 
     def close(self) -> None:
-        """End the child processes."""
+        """End the child processes, and disconnect from Kafka."""
         self._sandboxes.close()
+        self._stored.close()
 
     def warm_up(self) -> None:
         """Start a child process, without waiting for it."""
@@ -167,7 +175,7 @@ class Database:
             StatementError: it is invalid, does more than read, or names a table that the caller cannot read.
             TooMuchToReadError: it would read more than ``max_read`` rows.
             LimitError: it has exceeded its time or memory.
-            FluvialError: a server does not answer, or an archive is damaged.
+            FluvialError: a server does not answer, or a file is missing or damaged.
         """
         options = options or Options()
         check_text(statement)
@@ -181,6 +189,7 @@ class Database:
             options = replace(options, max_read=min(max_read, options.max_read_ceiling or max_read))
             reader = _Reader(sources, demands, options, deadline)
             reader.check_estimate()
+            reader.report_warnings()
             with closing(reader.run(sandbox, statement)) as parts:
                 first = next(parts)
                 names = _distinct_names(first.column_names)
@@ -234,13 +243,16 @@ class Database:
 
     def _readable(self, permissions: Permissions) -> dict[str, SqlTable]:
         if time.monotonic() >= self._tables[0]:
-            self._tables = time.monotonic() + TABLES_SECONDS, self._find_tables()
+            # Statements that were written before tables were stored must keep their meaning.
+            self._tables = time.monotonic() + TABLES_SECONDS, self._stored.tables | self._find_tables()
         tables = sorted(self._tables[1].items())
         return {name: table for name, table in tables if not table.permission or permissions.may_read(table.permission)}
 
     def _missing(self, name: str, readable: Mapping[str, SqlTable], position: int | None) -> StatementError:
         hint = f"the tables are {', '.join(readable)}"
         if name in self._tables[1]:
+            if (permission := self._tables[1][name].permission or "").startswith(RAW_PREFIX):
+                hint = f"raw rows need a grant of their own: `fluvial keys add NAME --read {permission}`"
             return ForbiddenTableError(f"the API key has no read access to {name}", hint=hint, position=position)
         if similar := difflib.get_close_matches(name, readable, n=1, cutoff=0.8):
             hint = f"did you mean {similar[0]}? SHOW TABLES lists all"
@@ -273,6 +285,12 @@ class _Reader:
         if (total := sum(estimates.values())) > self._max_read:
             largest = max(estimates, key=estimates.__getitem__)
             raise self._refusal(f"would read about {_rounded(total, round):,} rows", largest, total)
+
+    def report_warnings(self) -> None:
+        """Tell the caller what the tables lack."""
+        for scan in self._scans.values():
+            for warning in scan.warnings:
+                self._options.warn(warning)
 
     def run(self, sandbox: Sandbox, statement: str) -> Any:
         """Return a generator of the parts of the result."""

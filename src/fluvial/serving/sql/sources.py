@@ -21,6 +21,7 @@ class Permissions:
 
     Attributes:
         may_read: whether the caller may read a table. With a prefix, only those whose key begins with an id, and alerts.
+            For a stored table, it gets ``raw:`` and the name.
         prefix: the beginning of the ids of all readable rows.
         may_read_alert: whether the caller may read the alerts of a pipeline on a key, which is in its text form.
     """
@@ -36,10 +37,12 @@ class Scan(ABC):
     Attributes:
         most_rows: a number of rows that is known without reading any, and is not exceeded.
         is_estimated: whether its size is known beforehand. Otherwise its rows count against the limit as they are read.
+        warnings: what the caller must know about the rows.
     """
 
     most_rows: float = 0
     is_estimated = True
+    warnings: tuple[str, ...] = ()
 
     def estimate_rows(self) -> float:
         """Return about how many rows are read. It may read a sample."""

@@ -1,9 +1,11 @@
-"""The tables of SQL: those in Cassandra, ``series``, the lookups, and the archives that the settings name."""
+"""The tables of SQL: those in Cassandra, ``series``, the lookups, the archives that the settings name, and stored tables."""
 
 import re
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, partial
+from typing import TYPE_CHECKING
 
 from fluvial.plan.graph import Catalog
 from fluvial.serving.query import QueryTable
@@ -13,8 +15,12 @@ from fluvial.serving.sql.results import ResultSource
 from fluvial.serving.sql.series import SeriesList
 from fluvial.serving.sql.sources import Source, WholeTable
 from fluvial.serving.sql.store import Store
+from fluvial.serving.web.keys import raw_permission
 from fluvial.settings import Settings
 from fluvial.stream_apps.pipelines.declare.lookups import Lookup
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.read.tables import StoredTableSource
 
 SERIES = "series"
 
@@ -31,8 +37,42 @@ class SqlTable:
     is_listed: Callable[[], bool] = lambda: True
 
 
+class StoredTables:
+    """The declared tables of events and changing tables. Their sources follow Kafka, so they outlive statements.
+
+    Attributes:
+        tables: by name in lower case. As in views, the name of a topic stands for its table too.
+    """
+
+    def __init__(self, settings: Settings, catalog: Catalog) -> None:
+        self._settings = settings
+        self._catalog = catalog
+        self._sources: dict[str, StoredTableSource] = {}
+        self._lock = threading.Lock()
+        self.tables: dict[str, SqlTable] = {}
+        for name, table in catalog.tables.items():
+            source = partial(self._open, name)
+            self.tables[name.lower()] = SqlTable(source, raw_permission(name))
+            topic = table.topic.removeprefix(settings.kafka.topic_prefix).lower()
+            self.tables.setdefault(topic, SqlTable(source, raw_permission(name), is_listed=lambda: False))
+
+    def close(self) -> None:
+        """Close the connections of all sources."""
+        with self._lock:
+            for source in self._sources.values():
+                source.close()
+
+    def _open(self, name: str) -> Source:
+        from fluvial.stream_apps.views.read.tables import StoredTableSource  # loads DuckDB
+
+        with self._lock:
+            if name not in self._sources:
+                self._sources[name] = StoredTableSource(self._settings, self._catalog, name)
+            return self._sources[name]
+
+
 def find_tables(store: Store, settings: Settings, catalog: Catalog) -> dict[str, SqlTable]:
-    """Return all tables by their names, which are in lower case.
+    """Return all tables but the `StoredTables` by their names, which are in lower case.
 
     Raises:
         QueryError: the keyspace does not exist.

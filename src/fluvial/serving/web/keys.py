@@ -26,6 +26,14 @@ KEY_FORMAT = re.compile(r"flv_([0-9a-f]{8})_([A-Za-z0-9_-]{43})")
 NAME_FORMAT = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
 ALL_TABLES = "all"
+# Begins the permission for the rows of a stored table. They have columns that no result shows, so `ALL_TABLES` excludes them.
+RAW_PREFIX = "raw:"
+ALL_RAW_TABLES = RAW_PREFIX + ALL_TABLES
+
+
+def raw_permission(table: str) -> str:
+    """Return the name under which a key must include a stored table."""
+    return RAW_PREFIX + table.lower()
 
 
 class ApiKeyError(FluvialError):
@@ -36,7 +44,8 @@ class ApiKeyError(FluvialError):
 class Grant:
     """Permissions of a caller. Empty ``topics`` mean all topics; but with ``tables`` and no topics, the caller can only read.
 
-    ``prefix``: required beginning of each event's record key. ``tables``: readable tables; `ALL_TABLES` stands for all.
+    ``prefix``: required beginning of each event's record key. ``tables``: readable tables; `ALL_TABLES` stands for all
+    results, and `ALL_RAW_TABLES` for all stored tables.
     """
 
     name: str
@@ -51,12 +60,14 @@ class Grant:
         return topic in self.topics or not (self.topics or self.tables)
 
     def may_read(self, table: str) -> bool:
-        """Whether a table may be read."""
+        """Whether a table may be read. A stored table goes by its `raw_permission`."""
+        if table.startswith(RAW_PREFIX):
+            return any(name.lower() in (table, ALL_RAW_TABLES) for name in self.tables)
         return table in self.tables or ALL_TABLES in self.tables
 
 
 ANONYMOUS = Grant("anyone")
-ANONYMOUS_READER = Grant("anyone", tables=(ALL_TABLES,))
+ANONYMOUS_READER = Grant("anyone", tables=(ALL_TABLES, ALL_RAW_TABLES))
 
 
 @dataclass(frozen=True, slots=True)

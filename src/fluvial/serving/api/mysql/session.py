@@ -239,6 +239,7 @@ class ClientSession(Session):  # type: ignore[misc]
             tables=tables or {},
             timeout_seconds=(translated.timeout_ms or self.variables["max_execution_time"] or math.inf) / 1_000,
             macros=translated.macros,
+            warn=self.warnings.append,
         )
         max_rows = self.variables["sql_select_limit"]
         rows, _ = await self._statements.run(translated.statement, options, call.reservation, max_rows)

@@ -6,15 +6,25 @@ import { link } from "../router.js";
 import { clearHistory, readHistory } from "../sql/history.js";
 import { quoteName } from "../sql/words.js";
 import { failed } from "../states.js";
-import { tables } from "../tables.js";
+import { declaration, tables } from "../tables.js";
+
+const shortType = (type) => type.toLowerCase().replace(" with time zone", "tz");
 
 /** A table's name, its columns, and a statement that shows some rows and reads few. */
 function describeTable(table) {
   const names = [...table.key, ...table.parts, table.time, ...table.columns.slice(0, 4).map(({ name }) => name)];
   return {
     name: table.name,
-    columns: [...table.types].map(([name, type]) => ({ name, type: (table.sql_types?.[name] ?? type).toLowerCase().replace(" with time zone", "tz") })),
+    columns: [...table.types].map(([name, type]) => ({ name, type: shortType(table.sql_types?.[name] ?? type) })),
     example: `SELECT ${names.filter(Boolean).map(quoteName).join(", ")}\nFROM ${quoteName(table.name)}\nLIMIT 100`,
+  };
+}
+
+function describeStoredTable(table) {
+  return {
+    name: table.name,
+    columns: Object.entries(table.sql_types).map(([name, type]) => ({ name, type: shortType(type) })),
+    example: `SELECT *\nFROM ${quoteName(table.name)}\nLIMIT 100`,
   };
 }
 
@@ -38,6 +48,7 @@ export class SqlSidebar {
   async showTables() {
     try {
       const declared = [...(await tables()).values()].filter(({ isDeclared }) => isDeclared).map(describeTable);
+      declared.push(...(await declaration()).stored_tables.map(describeStoredTable));
       declared.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
       replace(this.schema, declared.map(tableEntry), h("a", { href: link("sql", { sql: "SHOW TABLES" }) }, "List all, with lookups and archives"));
       this.onTables(declared);

@@ -16,7 +16,7 @@ import { barsOf, timeSeriesOf } from "./sql-chart.js";
 import { SqlSidebar } from "./sql-sidebar.js";
 
 export const title = "SQL";
-export const isOffered = (declared) => declared.tables.length + declared.views.length > 0;
+export const isOffered = (declared) => declared.tables.length + declared.views.length + declared.stored_tables.length > 0;
 export const mount = (root) => new SqlView(root);
 
 const SHOWN_ROWS = 1000;
@@ -112,7 +112,7 @@ class SqlView {
   }
 
   show(result, request, milliseconds) {
-    const { columns, rows, truncated } = result;
+    const { columns, rows, truncated, warnings = [] } = result;
     followZone(result.zone);
     const lines = timeSeriesOf(result);
     const problem = h("div");
@@ -127,7 +127,8 @@ class SqlView {
     const table = dataTable("result", "Result", columns.map(({ name, type }) => columnHead(name, type)), rows.slice(0, SHOWN_ROWS).map((row) => h("tr", {}, row.map((value, i) => cell(value, columns[i].type)))));
     const footer = h("footer", { class: "taken" }, h("span", { class: "label" }, facts.filter(Boolean).join("; ")), h("span", { class: "group" }, h("span", { class: "label" }, "Download"), files), problem);
     if (lines) this.stack = new ChartStack({ sync: "sql", maxHeight: CHART_HEIGHT, onZoom: (from, to) => this.drawLines(lines, { from, to }), onShift: (range, change) => this.shift(lines, range, change) });
-    replace(this.body, footer, h("div", { class: "answer" }, table, h("div", { class: "chart" }, lines ? this.stack.element : barsOf(result))));
+    const notes = warnings.map((text) => h("p", { class: "verdict warn", role: "status" }, `Warning: ${text}`));
+    replace(this.body, notes, footer, h("div", { class: "answer" }, table, h("div", { class: "chart" }, lines ? this.stack.element : barsOf(result))));
     if (lines) this.drawLines(lines, lines);
     say(facts[0]);
   }

@@ -1,0 +1,86 @@
+"""Stored tables in SQL. Only a statement that scans one connects to Kafka, and loads the decoder."""
+
+import threading
+from collections.abc import Callable
+from contextlib import closing
+from functools import partial
+from typing import TYPE_CHECKING
+
+import pyarrow as pa
+
+from fluvial.plan.graph import Catalog
+from fluvial.serving.sql.demands import Demand
+from fluvial.serving.sql.sandbox import POLL_SECONDS
+from fluvial.serving.sql.sources import Advance, Permissions, Scan, Source
+from fluvial.settings import Settings
+from fluvial.storage.duckdb_connections import connect_duckdb
+
+if TYPE_CHECKING:
+    from fluvial.stream_apps.views.tables.completeness import TableLacks
+    from fluvial.stream_apps.views.tables.reader import TableReader
+    from fluvial.stream_apps.views.tables.stored import StoredTable
+
+# Only a read notices an erasure, so an unused reader must not keep its rows for long.
+IDLE_SECONDS = 300.0
+
+
+class StoredTableSource(Source):
+    """The rows of a table as views see them. Thread-safe: statements share one reader, but scan at the same time."""
+
+    def __init__(self, settings: Settings, catalog: Catalog, name: str) -> None:
+        table = catalog.tables[name]
+        self._settings = settings
+        self._catalog = catalog
+        self._name = name
+        self.key = tuple(dict.fromkeys(filter(None, (table.key, *table.scope_columns))))
+        self.time = None if table.primary_key else table.time
+        self.sql_types = {column.name: column.type for column in table.columns}
+        with closing(connect_duckdb("64MB")) as database:
+            nulls = ", ".join(f"NULL::{sql_type}" for sql_type in self.sql_types.values())
+            arrow_types = database.sql(f"SELECT {nulls}").to_arrow_table().schema.types
+        self.schema = pa.schema(zip(self.sql_types, arrow_types, strict=True))
+        self._lock = threading.Lock()
+        self._reader: TableReader | None = None
+        self._idle_timer = threading.Timer(IDLE_SECONDS, self.close)
+
+    def scan(self, demand: Demand, permissions: Permissions, advance: Advance) -> Scan:
+        """Bring the table up to date, and choose the files."""
+        from fluvial.stream_apps.views.read.table_scans import StoredTableScan
+
+        while not self._lock.acquire(timeout=POLL_SECONDS):
+            advance(0)
+        try:
+            partitions, lacks = self._read(partial(advance, 0))
+        finally:
+            self._close_when_idle()
+            self._lock.release()
+        scan = StoredTableScan(partitions, self.schema, demand, permissions.prefix)
+        scan.warnings = tuple(f"the result may lack {text}" for text in lacks.describe(demand.columns))
+        return scan
+
+    def close(self) -> None:
+        """Drop the reader, unless a statement is using it. The next scan opens another."""
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            self._idle_timer.cancel()
+            if self._reader is not None:
+                self._reader.close()
+                self._reader = None
+        finally:
+            self._lock.release()
+
+    def _read(self, check: Callable[[], None]) -> "tuple[list[StoredTable], TableLacks]":
+        from fluvial.stream_apps.views.tables.reader import TableReader
+
+        if self._reader is None:
+            self._reader = TableReader(self._settings, self._catalog, self._name)
+        self._reader.check = check
+        tables = [partition.table for partition in self._reader.read().values()]
+        return tables, self._reader.find_lacks(tables)
+
+    def _close_when_idle(self) -> None:
+        self._idle_timer.cancel()
+        self._idle_timer = threading.Timer(IDLE_SECONDS, self.close)
+        self._idle_timer.daemon = True
+        self._idle_timer.start()

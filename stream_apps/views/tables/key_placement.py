@@ -1,0 +1,44 @@
+"""Which keys a partition of a table can have, so that a query by key skips the others.
+
+Most producers put a key into the partition ``murmur2(key) % partitions``, but nothing forces them to. So a partition keeps a
+number that divides ``murmur2(key) − partition`` for every key that it has stored, and cannot have a key for which it does not.
+With well placed keys, that is the number of partitions. A single misplaced key lowers it, usually to 1, which excludes nothing.
+"""
+
+import math
+
+import numpy as np
+import pyarrow as pa
+
+from fluvial.formats.columnar.arrow_columns import spans_from_arrow
+from fluvial.formats.columnar.records import I64, Mask
+from fluvial.stream_apps.views.storage.hashing import as_array
+from fluvial.transport.partitioner import murmur2
+
+ANY_KEY = 1
+# A multiple of the usual numbers of partitions. Beginning with 0 would keep the whole hash of a lone key, even after its erasure.
+FIRST_DIVISOR = math.lcm(*range(1, 33), 1024, 1000)
+
+
+def include_keys(divisor: int, keys: pa.ChunkedArray, partition: int) -> int:
+    """Return the divisor of a partition that also has these keys."""
+    if divisor == ANY_KEY or not _is_hashed(keys.type):
+        return ANY_KEY
+    remainders = _find_remainders(divisor, keys.drop_null(), partition)
+    return int(np.gcd.reduce(remainders[remainders != 0], initial=divisor))
+
+
+def may_have_keys(divisor: int, keys: pa.ChunkedArray, partition: int) -> Mask:
+    """Return which keys a partition can have. None may be null."""
+    if not _is_hashed(keys.type):
+        return np.ones(len(keys), np.bool_)
+    return np.equal(_find_remainders(divisor, keys, partition), 0)
+
+
+def _is_hashed(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_large_string(kind) or pa.types.is_string(kind) or pa.types.is_integer(kind))
+
+
+def _find_remainders(divisor: int, keys: pa.ChunkedArray, partition: int) -> I64:
+    hashes = murmur2(spans_from_arrow(as_array(keys).cast(pa.large_string()))) & 0x7FFFFFFF
+    return (hashes - partition) % divisor

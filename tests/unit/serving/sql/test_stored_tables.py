@@ -1,0 +1,195 @@
+"""Statements over stored tables return what DuckDB does, read few files, and need a grant of their own."""
+
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from fluvial import Declaration
+from fluvial.formats.columnar.columns import spans_from_strings
+from fluvial.plan.graph import Catalog
+from fluvial.serving.api.access import ReadAccess, series_by_id
+from fluvial.serving.api.app import api_app
+from fluvial.serving.api.declaration import describe_declaration
+from fluvial.serving.sql import Database, ForbiddenTableError, Options, TooMuchToReadError
+from fluvial.serving.web.keys import Grant
+from fluvial.settings import Settings, SqlSettings
+from fluvial.stream_apps.views.plan.database import open_database
+from fluvial.stream_apps.views.read.tables import StoredTableSource
+from fluvial.stream_apps.views.storage.runs import Page
+from fluvial.stream_apps.views.tables import events
+from fluvial.stream_apps.views.tables.batches import open_table
+from fluvial.stream_apps.views.tables.completeness import TableLacks
+from fluvial.transport.partitioner import partition_for
+from support import mysql
+from support.api import api_client
+from support.sql_tables import sql_api
+from support.table_rows import AN_UUID, COLUMNS, MOMENT, ROWS, workspace
+
+DECLARATIONS = f"""
+CREATE TABLE readings (device VARCHAR NOT NULL, seen TIMESTAMPTZ NOT NULL, power DOUBLE, note VARCHAR)
+WITH (key = 'device', time = 'seen', identity = 'device, seen');
+CREATE TABLE Parts (maker UUID, made DATE, number SMALLINT, price INTEGER, PRIMARY KEY (maker, made, number));
+CREATE TABLE typed (id INTEGER PRIMARY KEY, {", ".join(f"{column.name} {column.type}" for column in COLUMNS)});
+CREATE TABLE events_readings (id INTEGER PRIMARY KEY);
+"""
+PARTITIONS = 3
+HOURS = 6
+DEVICES = [f"{tenant}/{number}" for tenant in "ab" for number in range(6)]
+READINGS = [
+    {"device": device, "seen": MOMENT + timedelta(hours=hour), "power": float(hour), "note": None}
+    for hour in range(HOURS)
+    for device in DEVICES
+]
+PARTS = [{"maker": AN_UUID, "made": MOMENT.date(), "number": number, "price": number} for number in range(4)]
+HOUR = "seen >= '2026-03-01 14:00' AND seen < '2026-03-01 15:00'"
+
+
+def store_rows(table, rows):
+    records = pa.Table.from_pylist([{"__deleted": False, **row} for row in rows], table.schema)
+    table.apply(records, table.store.count_rows() + np.arange(len(rows)))
+
+
+def partition_of(device):
+    return int(partition_for(spans_from_strings([device]), PARTITIONS)[0])
+
+
+@pytest.fixture(scope="module")
+def catalog():
+    return Catalog([Declaration.from_sql(DECLARATIONS)])
+
+
+@pytest.fixture(scope="module")
+def database(shared_store, catalog, tmp_path_factory):
+    settings = Settings(sql=SqlSettings(events_archive=str(tmp_path_factory.mktemp("archive"))))
+    with Database(None, settings, catalog, store=shared_store) as database:
+        yield database
+
+
+@pytest.fixture(scope="module")
+def reference():
+    reference = open_database(1 << 28)
+    reference.register("readings", pa.Table.from_pylist(READINGS))
+    reference.register("parts", pa.Table.from_pylist(PARTS[:3]))
+    return reference
+
+
+@pytest.fixture
+def tables(catalog, monkeypatch):
+    """The partitions by table. Those of readings have a file for each hour."""
+    monkeypatch.setattr(events, "SEALED_BYTES", 1)
+    tables = {
+        name: [open_table(table, workspace(), number) for number in range(PARTITIONS)]
+        for name, table in catalog.tables.items()
+    }
+    for table in tables["readings"]:
+        own = [row for row in READINGS if partition_of(row["device"]) == table.partition]
+        for hour in range(HOURS):
+            store_rows(table, [row for row in own if row["power"] <= hour])
+        table.restore(table.state())
+    store_rows(tables["Parts"][1], [{**part, "price": -1} for part in PARTS])
+    store_rows(tables["Parts"][1], [*PARTS, {**PARTS[3], "__deleted": True}])
+    lacks = TableLacks("readings", complete_after={"note": 0})
+    monkeypatch.setattr(StoredTableSource, "_read", lambda source, _: (tables[source._name], lacks))
+    return tables
+
+
+@pytest.fixture
+def opened_files(tables, monkeypatch):
+    opened = []
+    open_page = Page.open
+    monkeypatch.setattr(Page, "open", lambda page, *columns: opened.append(page) or open_page(page, *columns))
+    return opened
+
+
+@pytest.mark.parametrize(
+    ("statement", "max_files"),
+    [
+        ("SELECT count(*) FROM readings", 0),
+        ("SELECT device, sum(power) FROM readings GROUP BY ALL", PARTITIONS * HOURS),
+        (f"SELECT count(*) FROM readings WHERE {HOUR}", PARTITIONS),
+        ("SELECT seen FROM readings WHERE device = 'a/1'", HOURS),
+        (f"SELECT power FROM readings WHERE device = 'a/1' AND {HOUR}", 1),
+        (f"SELECT power FROM readings WHERE device IN ('a/1', 'b/2', 'none') OR {HOUR}", PARTITIONS * HOURS),
+        ("SELECT power FROM readings WHERE device COLLATE NOCASE = 'A/1'", PARTITIONS * HOURS),
+        ("SELECT device FROM readings WHERE seen <= '2026-03-01 12:00:00.123456'", PARTITIONS),
+        ("SELECT count(*) FROM session(readings, device, seen, INTERVAL 1 HOUR)", PARTITIONS * HOURS),
+        ("SELECT count(*) FROM parts", 1),
+        (f"SELECT price FROM parts WHERE maker = '{AN_UUID}' AND made = '2026-03-01' AND number IN (1, 3, 9)", 1),
+        (f"SELECT device, price FROM readings JOIN parts ON number = power WHERE {HOUR}", PARTITIONS + 1),
+    ],
+)
+def test_results_equal_duckdb_and_skip_files(database, reference, opened_files, statement, max_files):
+    statement += " ORDER BY ALL"
+    assert database.query(statement).to_pylist() == reference.sql(statement).to_arrow_table().to_pylist() != []
+    assert len(opened_files) <= max_files
+
+
+def test_a_key_is_found_in_a_wrong_partition(database, tables):
+    store_rows(tables["readings"][partition_of("a/1") - 1], [{"device": "a/1", "seen": MOMENT + timedelta(hours=2)}])
+    assert len(database.query(f"FROM readings WHERE device = 'a/1' AND {HOUR}")) == 2
+
+
+def test_every_type_is_kept(database, tables):
+    store_rows(tables["typed"][0], [{"id": number, **row} for number, row in enumerate(ROWS)])
+    types = database.query("SELECT typeof(COLUMNS(* EXCLUDE id)) FROM typed WHERE id = 1").to_pylist()
+    assert types == [{column.name: column.type for column in COLUMNS}]
+    [huge] = [column.name for column in COLUMNS if column.type == "HUGEINT"]
+    statement = f"SELECT * EXCLUDE id REPLACE ({huge}::DECIMAL(38) AS {huge}) FROM typed ORDER BY id"
+    assert database.query(statement).to_pylist(maps_as_pydicts="strict") == ROWS
+
+
+def test_limits_count_the_rows_of_the_files_that_are_read(database, opened_files):
+    with pytest.raises(TooMuchToReadError, match=r"about 72 rows.*restrict seen or device"):
+        database.query("FROM readings", max_read=20)
+    assert not opened_files
+    assert len(database.query("FROM readings LIMIT 2", max_read=20)) == 2
+    assert len(opened_files) < HOURS
+
+
+def test_catalogues_need_no_kafka_and_archives_keep_their_names(database):
+    assert {"readings", "parts"} <= set(database.query("SHOW TABLES")["name"].to_pylist())
+    assert "power" in database.query("DESCRIBE events_readings")["column_name"].to_pylist()
+
+
+@pytest.mark.parametrize(
+    ("grant", "readable", "rows"),
+    [
+        (Grant("former", tables=("all", "readings", "parts", "pipeline")), set(), None),
+        (Grant("other", tables=("raw:Parts",)), {"parts"}, None),
+        (Grant("any", tables=("raw:all",)), {"readings", "parts"}, len(READINGS)),
+        (Grant("tenant", prefix="a/", tables=("raw:all",)), {"readings"}, len(READINGS) // 2),
+    ],
+)
+def test_raw_rows_need_their_own_grant(database, catalog, tables, grant, readable, rows):
+    access = ReadAccess(grant, series_by_id(catalog, ""), lambda: grant)
+    options = Options(permissions=access.permissions)
+    declared = describe_declaration(Settings(), catalog).visible_to(access).stored_tables
+    shown = database.collect("SHOW TABLES", options)[0]["name"].to_pylist()
+    for names in (shown, database.schemas(access.permissions), [table.name.lower() for table in declared]):
+        assert {"readings", "parts"}.intersection(names) == readable
+    if rows is None:
+        with pytest.raises(ForbiddenTableError, match="--read raw:readings"):
+            database.collect("SELECT count(*) FROM readings", options)
+    else:
+        assert database.collect("SELECT count(*) AS n FROM readings", options)[0].to_pylist() == [{"n": rows}]
+
+
+async def test_an_incomplete_column_is_a_warning(database, store, tables, caplog):
+    database.query("SELECT power FROM readings")
+    assert not caplog.messages
+    database.query("SELECT note FROM readings")
+    [warning] = caplog.messages
+    assert "readings.note, which is complete after 1970" in warning
+
+    grants = {mysql.KEY: Grant("engineers", tables=("raw:all",))}
+    with ThreadPoolExecutor(2) as pool:
+        async with api_client(api_app(sql_api(database, store, grants, pool))) as http:
+            headers = {"Authorization": f"Bearer {mysql.KEY}"}
+            response = await http.post("/v1/sql", json={"sql": "FROM readings"}, headers=headers)
+    assert response.json()["warnings"] == [response.headers["Fluvial-Warning"]] == [warning]
+    with mysql.serving(database, store, grants) as port, mysql.connect(port) as connection:
+        mysql.fetch(connection, "SELECT note FROM readings")
+        assert [message for *_, message in mysql.fetch(connection, "SHOW WARNINGS")] == [warning]
