@@ -74,3 +74,11 @@ class DeadLetterLimitError(FluvialError):
 
 class AuditError(FluvialError):
     """An audit could not be completed: its result is unknown, neither correct nor wrong."""
+
+
+class LostStateError(LostFileError):
+    """A worker's state lacks a file. ``owner`` is its view or table; None if the last checkpoint does not need the file."""
+
+    def __init__(self, message: str, *, hint: str = "", owner: str | None = None) -> None:
+        super().__init__(message, hint=hint)
+        self.owner = owner

@@ -2,11 +2,12 @@
 
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import closing, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import duckdb
 import pyarrow as pa
@@ -38,6 +39,8 @@ class Workspace:
         self.cache = DiskCache(parent, disk_bytes)
         self.memory_bytes = memory_bytes
         self.segment_memory = Budget(memory_bytes // 16)
+        self.index_memory = Budget(memory_bytes // 64)
+        self.restored_segments = WeakValueDictionary[Hashable, object]()
         # DuckDB must not spill to disk: that reorders rows, so sums of doubles and ties would depend on the limit.
         self._open_database = cache(open_database)
         self._opening_lock = threading.Lock()

@@ -143,7 +143,7 @@ def measure_memory(name: str, events: int) -> Result:
         list(pool.map(lambda part: require_equal(part[0], log.compute_view(*part[1:])), parts))
     settings = WorkerSettings()
     cache = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb).cache
-    figures = {"bytes per event on disk": cache.budget.used_bytes / events}
+    figures = {"bytes per event on disk": cache.used_bytes / events}
     cpu_seconds = sum(stages.cpu_seconds for stages in partitions)
     return Result(name, events, seconds, cpu_seconds, peak_mb, f"{events:,} stored events; equals SQL", figures=figures)
 

@@ -1,23 +1,61 @@
-"""The folder in which a process keeps the segments of its views. Checkpoints have them too, so no other process reads it."""
+"""The disk cache of a process. A segment may have a decoded copy, a packed one, both, or after its upload none.
 
-import fcntl
-import os
-import shutil
+Each copy is in one of four tiers, which evict the least recently used one:
+
+    recent      decoded, written or read lately. Most runs are merged away before they leave it, and so are never packed
+    frequent    decoded again for the sake of a few rows. Random lookups would otherwise decode a whole store in each batch
+    unsent      packed, not uploaded. These cannot be evicted: the worker limits them by checkpoints and backpressure
+    uploaded    packed; it has the rest of the limit
+
+No method waits for room, because only a checkpoint makes some, and that waits for the batch.
+"""
+
+import hashlib
+import logging
 import tempfile
 import threading
+import time
 import weakref
+from collections import OrderedDict
 from contextlib import suppress
-from itertools import count
+from dataclasses import dataclass
 from pathlib import Path
 
 import pyarrow as pa
 
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, LostStateError
+from fluvial.stream_apps.checkpoints.snapshots import StoredFile
+from fluvial.stream_apps.file_waits import fetch_file, report_progress
+from fluvial.stream_apps.views.storage.copies import (
+    Copy,
+    DecodedFile,
+    MemoryCopy,
+    PackedFile,
+    compute_checksum,
+    remove_file,
+)
+from fluvial.stream_apps.views.storage.file_format import (
+    deserialize_rows,
+    is_parquet,
+    pack_rows,
+    serialize_rows,
+    unpack_rows,
+)
+from fluvial.stream_apps.views.storage.folder import CacheFolder
 
-FOLDER_PREFIX = "fluvial-views-"
-DISK_HINT = "free space in worker.view_cache_dir, raise worker.view_disk_mb, or start further workers"
-# It exists once the folder is locked.
-_LOCKED = "locked"
+log = logging.getLogger(__name__)
+
+MAX_RECENT_BYTES = 256 << 20
+# The parts of the limit that decoded copies may take.
+RECENT_SHARE = 0.25
+FREQUENT_SHARE = 0.4
+# A decoded copy that was not read for so long is dropped, if there is a packed one.
+IDLE_SECONDS = 60.0
+# After a failed write, the limit is this part of the cache's size, for so long.
+FULL_DISK_SHARE = 0.8
+FULL_DISK_SECONDS = 60.0
+# What cannot be written stays in memory until it is uploaded.
+MAX_UNWRITTEN_BYTES = 256 << 20
 
 
 class ViewResourceError(FluvialError):
@@ -33,92 +71,312 @@ class Budget:
         # Reentrant, because the garbage collector may release bytes at any moment.
         self._lock = threading.RLock()
 
-    def reserve(self, size: int) -> bool:
-        """Take bytes if there are enough, and return whether there were."""
+    def reserve(self, size: int, owner: object) -> bool:
+        """Take bytes for the lifetime of an object if there are enough, and return whether there were."""
         with self._lock:
             if self.used_bytes + size > self.most_bytes:
                 return False
             self.used_bytes += size
-            return True
+        weakref.finalize(owner, self._release, size)
+        return True
 
-    def release(self, size: int) -> None:
-        """Give bytes back."""
+    def _release(self, size: int) -> None:
         with self._lock:
             self.used_bytes -= size
 
 
-class DiskCache:
-    """Thread-safe; all methods raise `ViewResourceError`. The folder is deleted with this object, or by the next process."""
+@dataclass(slots=True, eq=False)
+class CacheEntry:
+    """Stands for a segment, without keeping it alive."""
 
-    def __init__(self, parent: Path | None, most_bytes: int) -> None:
+    stored_file: StoredFile | None = None
+    was_unpacked: bool = False
+    is_removed: bool = False
+    used_at: float = 0.0
+
+
+class Tier:
+    """Copies, the least recently used one first. ``added_bytes`` counts all that it ever had."""
+
+    def __init__(self) -> None:
+        self.copies = OrderedDict[CacheEntry, Copy]()
+        self.size_bytes = 0
+        self.added_bytes = 0
+
+    def add(self, entry: CacheEntry, copy: Copy) -> None:
+        """Add or replace the copy of a segment."""
+        self.pop(entry)
+        self.copies[entry] = copy
+        self.size_bytes += copy.size_bytes
+        self.added_bytes += copy.size_bytes
+
+    def pop(self, entry: CacheEntry) -> Copy | None:
+        """Remove the copy of a segment, if there is one."""
+        copy = self.copies.pop(entry, None)
+        if copy is not None:
+            self.size_bytes -= copy.size_bytes
+        return copy
+
+    @property
+    def oldest(self) -> CacheEntry:
+        """The next segment to evict. The tier must not be empty."""
+        return next(iter(self.copies))
+
+
+class DiskCache:
+    """Thread-safe. Reads raise the errors of `fetch_file`, and `LostStateError` if the only copy of a segment is gone."""
+
+    def __init__(self, parent: Path | None, max_bytes: int) -> None:
         parent = parent or Path(tempfile.gettempdir())
         try:
-            _remove_abandoned_folders(parent)
-            self.folder = Path(tempfile.mkdtemp(prefix=FOLDER_PREFIX, dir=parent))
-            handle = os.open(self.folder, os.O_RDONLY)
-            weakref.finalize(self, os.close, handle)
-            weakref.finalize(self, shutil.rmtree, self.folder, ignore_errors=True)
-            # The system releases the lock when the process dies.
-            fcntl.flock(handle, fcntl.LOCK_EX)
-            (self.folder / _LOCKED).touch()
+            self.folder = CacheFolder(parent)
         except OSError as error:
             raise ViewResourceError(
                 f"cannot keep the rows of views in {parent}: {error.strerror}",
                 hint="set worker.view_cache_dir to an existing, writable directory on a local disk",
             ) from None
-        self.budget = Budget(most_bytes)
-        self._file_numbers = count()
+        self.recent = Tier()
+        self.frequent = Tier()
+        self.unsent = Tier()
+        self.uploaded = Tier()
+        self.misses = 0
+        self.fetched_bytes = 0
+        self._tiers = (self.recent, self.frequent, self.unsent, self.uploaded)
+        self._max_bytes = max_bytes
+        self._full_disk_bytes = 0
+        self._full_disk_until = float("-inf")
+        self._unwritten = Budget(MAX_UNWRITTEN_BYTES)
+        self._removed: list[CacheEntry] = []
+        self._lock = threading.Lock()
 
-    def write_file(self, content: pa.Buffer) -> Path:
-        """Store bytes until `remove_file`."""
-        if not self.budget.reserve(content.size):
-            raise ViewResourceError(
-                f"views need more than {self.budget.most_bytes >> 20} MB in {self.folder}", hint=DISK_HINT
-            )
-        path = self.folder / f"{next(self._file_numbers)}.arrow"
-        try:
-            path.write_bytes(content)
-        except OSError as error:
-            self.remove_file(path, content.size)
-            if isinstance(error, FileNotFoundError):
-                raise _describe_loss(self.folder, "it was deleted") from None
-            raise ViewResourceError(
-                f"cannot write the rows of views to {path}: {error.strerror}", hint=DISK_HINT
-            ) from None
-        return path
+    @property
+    def limit_bytes(self) -> int:
+        """The configured limit, or a lower one while the disk is full."""
+        return self._full_disk_bytes if time.monotonic() < self._full_disk_until else self._max_bytes
 
-    def map_file(self, path: Path, size: int) -> pa.Buffer:
-        """Return the bytes of a file. Only the pages that are used are read, and count as memory until it is dropped."""
-        try:
-            with pa.memory_map(str(path)) as file:
-                content = file.read_buffer()
-        except OSError as error:
-            raise _describe_loss(path, str(error) if path.exists() else "it was deleted") from None
-        if content.size != size:
-            raise _describe_loss(path, f"it has {content.size} bytes instead of {size}")
+    @property
+    def used_bytes(self) -> int:
+        """The size of all copies."""
+        return sum(tier.size_bytes for tier in self._tiers)
+
+    @property
+    def _recent_limit(self) -> float:
+        return min(RECENT_SHARE * self.limit_bytes, MAX_RECENT_BYTES)
+
+    # --- segments
+
+    def add_new(self, entry: CacheEntry, content: pa.Buffer) -> None:
+        """Store the Arrow stream of a new segment."""
+        if not self._add_decoded(entry, content):
+            self._pack(entry, content)
+
+    def add_leftover(self, entry: CacheEntry) -> None:
+        """Take over the copy that an earlier process has left of an uploaded segment, if there is one."""
+        assert entry.stored_file is not None
+        with suppress(OSError):
+            if path := self.folder.take_leftover(_key_of(entry.stored_file)):
+                self._add(self.uploaded, entry, PackedFile(path))
+                self.evict()
+
+    def read_decoded(self, entry: CacheEntry) -> pa.Buffer:
+        """Return the Arrow stream of a segment, and cache it."""
+        content = self._read(entry, self.recent, self.frequent)
+        if content is not None:
+            return content
+        packed = self._read(entry, self.unsent, self.uploaded)
+        if packed is None:
+            packed = self._fetch(entry)
+            # The files of 0.3 are not compressed any more when they arrive.
+            self._add_packed(entry, packed if is_parquet(packed) else pack_rows(unpack_rows(packed)))
+        report_progress()
+        content = serialize_rows(unpack_rows(packed))
+        entry.was_unpacked = True
+        self._add_decoded(entry, content)
         return content
 
-    def remove_file(self, path: Path, size: int) -> None:
-        """Delete a file."""
+    def read_any(self, entry: CacheEntry) -> pa.Buffer:
+        """Return a segment in the form that is the quickest to get, without caching it."""
+        report_progress()
+        return self._read(entry, *self._tiers) or self._fetch(entry)
+
+    def read_packed(self, entry: CacheEntry) -> pa.Buffer:
+        """Return the packed file of a segment."""
+        content = self._read(entry, self.unsent, self.uploaded)
+        if content is None:
+            content = self.read_any(entry)
+            return content if is_parquet(content) else self._pack(entry, content)
+        return content
+
+    def mark_stored(self, entry: CacheEntry, file: StoredFile) -> None:
+        """Allow the eviction of a segment."""
+        with self._lock:
+            entry.stored_file = file
+            copy = self.unsent.pop(entry) or self.uploaded.pop(entry)
+        if isinstance(copy, PackedFile):
+            with suppress(OSError):
+                path = copy.path.rename(self.folder.choose_path(f"{copy.checksum}.{_key_of(file)}"))
+                self._add(self.uploaded, entry, PackedFile(path))
+        self.evict()
+
+    def promote(self, entry: CacheEntry) -> None:
+        """Protect a decoded copy from new segments and scans, if these have displaced it before."""
+        if entry.was_unpacked and entry in self.recent.copies:
+            with self._lock:
+                if copy := self.recent.pop(entry):
+                    self.frequent.add(entry, copy)
+            self.evict()
+
+    def demote(self, entry: CacheEntry) -> None:
+        """Drop a promoted copy."""
+        with self._lock:
+            self.frequent.pop(entry)
+
+    def remove(self, entry: CacheEntry) -> None:
+        """Delete the copies of a segment. The garbage collector may call it under the lock; then `evict` deletes them."""
+        entry.is_removed = True
+        self._removed.append(entry)
+        if self._lock.acquire(blocking=False):
+            try:
+                self._drop_removed()
+            finally:
+                self._lock.release()
+
+    # --- limits
+
+    def evict(self, needed_bytes: int = 0) -> None:
+        """Drop idle copies, and those beyond the limits that can be fetched again."""
+        limit = self.limit_bytes
+        idle_before = time.monotonic() - IDLE_SECONDS
+        with self._lock:
+            self._drop_removed()
+            # Decoded copies keep their shares when unsent files exceed the rest, or a large merge would thrash.
+            for tier, max_bytes in ((self.recent, self._recent_limit), (self.frequent, FREQUENT_SHARE * limit)):
+                while tier.copies and (tier.size_bytes > max_bytes or tier.oldest.used_at < idle_before):
+                    if tier is self.recent and not self._is_packed(tier.oldest):
+                        break
+                    tier.pop(tier.oldest)
+            while self.uploaded.copies and self.used_bytes + needed_bytes > limit:
+                self.uploaded.pop(self.uploaded.oldest)
+
+    def save(self) -> None:
+        """Leave the uploaded files to the next worker, if the folder is persistent."""
+        self.folder.release_leftovers()
+        with self._lock:
+            self._drop_removed()
+            copies = list(self.uploaded.copies.values())
         with suppress(OSError):
-            path.unlink()
-        self.budget.release(size)
+            self.folder.leave_behind([copy.path for copy in copies if isinstance(copy, PackedFile)])
+
+    def _drop_removed(self) -> None:
+        while self._removed:
+            entry = self._removed.pop()
+            for tier in self._tiers:
+                tier.pop(entry)
+
+    def _is_packed(self, entry: CacheEntry) -> bool:
+        return entry.stored_file is not None or entry in self.unsent.copies
+
+    def _shrink_recent(self, max_bytes: float) -> None:
+        while True:
+            with self._lock:
+                if not self.recent.copies or self.recent.size_bytes <= max_bytes:
+                    return
+                entry = self.recent.oldest
+            # The read makes it the newest, so that another thread packs another one.
+            if not self._is_packed(entry) and (content := self._read(entry, self.recent)):
+                self._pack(entry, content)
+            with self._lock:
+                self.recent.pop(entry)
+
+    # --- copies
+
+    def _read(self, entry: CacheEntry, *tiers: Tier) -> pa.Buffer | None:
+        for tier in tiers:
+            with self._lock:
+                if (copy := tier.copies.get(entry)) is None:
+                    continue
+                tier.copies.move_to_end(entry)
+                entry.used_at = time.monotonic()
+            try:
+                return copy.read()
+            except OSError as error:
+                with self._lock:
+                    is_current = tier.pop(entry) is copy  # or an upload has just renamed it
+                if is_current:
+                    log.warning("discarding a cached file: %s", error)
+        return None
+
+    def _fetch(self, entry: CacheEntry) -> pa.Buffer:
+        if entry.stored_file is None:
+            raise LostStateError(
+                f"a file in {self.folder.path} was deleted or damaged before its upload",
+                hint="let no other program clean up worker.view_cache_dir; the last checkpoint is not affected",
+            )
+        content = fetch_file(entry.stored_file)
+        with self._lock:
+            self.misses += 1
+            self.fetched_bytes += len(content)
+        return pa.py_buffer(content)
+
+    def _pack(self, entry: CacheEntry, content: pa.Buffer) -> pa.Buffer:
+        packed = pack_rows(deserialize_rows(content))
+        self._add_packed(entry, packed)
+        return packed
+
+    def _add_decoded(self, entry: CacheEntry, content: pa.Buffer) -> bool:
+        if content.size > self._recent_limit:
+            return False
+        self._shrink_recent(self._recent_limit - content.size)
+        copy = self._write(DecodedFile, "arrow", content)
+        if copy is not None:
+            self._add(self.recent, entry, copy)
+        return copy is not None
+
+    def _add_packed(self, entry: CacheEntry, content: pa.Buffer) -> None:
+        checksum = compute_checksum(content)
+        if entry.stored_file is None:
+            self._add(self.unsent, entry, self._write(PackedFile, checksum, content) or self._keep_in_memory(content))
+            if (file := entry.stored_file) is not None:  # a checkpoint has packed it at the same time
+                self.mark_stored(entry, file)
+        elif content.size <= self.limit_bytes and (
+            copy := self._write(PackedFile, f"{checksum}.{_key_of(entry.stored_file)}", content)
+        ):
+            self._add(self.uploaded, entry, copy)
+
+    def _add(self, tier: Tier, entry: CacheEntry, copy: Copy) -> None:
+        with self._lock:
+            if not entry.is_removed:
+                entry.used_at = time.monotonic()
+                tier.add(entry, copy)
+
+    def _write(self, kind: type[DecodedFile | PackedFile], suffix: str, content: pa.Buffer) -> Copy | None:
+        """Return a new file; None if the disk does not take it."""
+        self.evict(content.size)
+        path = None
+        try:
+            path = self.folder.choose_path(suffix)
+            path.write_bytes(content)
+            return kind(path)
+        except OSError as error:
+            if path is not None:
+                remove_file(path)
+            if time.monotonic() >= self._full_disk_until:
+                log.warning("cannot write to %s: %s; caching fewer files", self.folder.path, error.strerror)
+        written_bytes = max(self.used_bytes - self._unwritten.used_bytes, 0)
+        self._full_disk_bytes = min(int(FULL_DISK_SHARE * written_bytes), self._max_bytes)
+        self._full_disk_until = time.monotonic() + FULL_DISK_SECONDS
+        self.evict()
+        return None
+
+    def _keep_in_memory(self, content: pa.Buffer) -> MemoryCopy:
+        copy = MemoryCopy(content)
+        if not self._unwritten.reserve(content.size, copy):
+            raise ViewResourceError(
+                f"{self.folder.path} has no room for the files of one step, and they exceed {MAX_UNWRITTEN_BYTES >> 20} MB",
+                hint="free space in worker.view_cache_dir",
+            )
+        return copy
 
 
-def _describe_loss(path: Path, reason: str) -> ViewResourceError:
-    return ViewResourceError(
-        f"cannot use the rows of views in {path}: {reason}",
-        hint="restart the worker, which restores them from Kafka; let no other program clean up worker.view_cache_dir",
-    )
-
-
-def _remove_abandoned_folders(parent: Path) -> None:
-    for folder in parent.glob(f"{FOLDER_PREFIX}*"):
-        with suppress(OSError):  # it is in use, or belongs to another user
-            if (folder / _LOCKED).exists():
-                handle = os.open(folder, os.O_RDONLY | os.O_NOFOLLOW)
-                try:
-                    fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    shutil.rmtree(folder)
-                finally:
-                    os.close(handle)
+def _key_of(file: StoredFile) -> str:
+    return hashlib.blake2b(f"{file.name} {file.checksum}".encode(), digest_size=16).hexdigest()

@@ -1,60 +1,70 @@
-"""Segments: rows that never change, in the format of an Arrow stream. Small ones stay in memory, the others are files."""
+"""Segments: rows that never change. Small ones stay in memory; the others are in the disk cache, or fetched when needed."""
 
 import weakref
-from pathlib import Path
+from collections.abc import Collection
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.ipc
 from numpy.typing import NDArray
 
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
+from fluvial.stream_apps.views.storage.cache import CacheEntry
+from fluvial.stream_apps.views.storage.file_format import (
+    deserialize_rows,
+    is_parquet,
+    pack_rows,
+    serialize_rows,
+    unpack_rows,
+)
 from fluvial.stream_apps.views.workspace import Workspace, open_workspace
+
+__all__ = ["Segment", "cache_segment", "deserialize_rows", "serialize_rows"]
 
 MOST_BYTES_IN_MEMORY = 64 << 10
 
 
-def serialize_rows(rows: pa.Table) -> pa.Buffer:
-    """Return an Arrow stream with one batch."""
-    rows = rows.combine_chunks()
-    # A growing buffer would be copied several times, and be up to twice too large.
-    content = pa.allocate_buffer(_write_rows(rows, pa.MockOutputStream()))
-    _write_rows(rows, pa.FixedSizeBufferWriter(content))
-    return content
-
-
-def _write_rows(rows: pa.Table, sink: pa.NativeFile) -> int:
-    with pa.ipc.new_stream(sink, rows.schema) as stream:
-        stream.write_table(rows)
-    return int(sink.tell())
-
-
-def deserialize_rows(content: Any) -> pa.Table:
-    """Return the rows of an Arrow stream, without copying them."""
-    return pa.ipc.open_stream(content).read_all()
-
-
 class Segment(Immutable):
-    """Its file is deleted with this object. Small and short-lived ones stay in memory if there is room."""
+    """Its local copies are deleted with this object. Small and short-lived ones stay in memory if there is room."""
 
-    def __init__(self, workspace: Workspace, content: pa.Buffer, *, is_brief: bool = False) -> None:
-        self.size_bytes = content.size
+    def __init__(self, workspace: Workspace, content: pa.Buffer | StoredFile, *, is_brief: bool = False) -> None:
+        """``content`` is an Arrow stream, or a file that is not read yet."""
         self._cache = workspace.cache
-        self._content: pa.Buffer | Path = content
-        if (self.is_small or is_brief) and workspace.segment_memory.reserve(content.size):
-            weakref.finalize(self, workspace.segment_memory.release, content.size)
+        self._entry = CacheEntry()
+        self._content: pa.Buffer | None = None
+        if isinstance(content, StoredFile):
+            self.size_bytes = content.size_bytes
+            self.stored_file = self._entry.stored_file = content
+            self._cache.add_leftover(self._entry)
         else:
-            self._content = self._cache.write_file(content)
-            weakref.finalize(self, self._cache.remove_file, self._content, content.size)
+            self.size_bytes = content.size
+            if (self.is_small or is_brief) and workspace.segment_memory.reserve(content.size, self):
+                self._content = content
+                return
+            self._cache.add_new(self._entry, content)
+        weakref.finalize(self, self._cache.remove, self._entry)
+
+    @classmethod
+    def of_file(cls, workspace: Workspace, file: StoredFile) -> "Segment":
+        """Return the segment of a file. Forks get the same object, and so share its copies."""
+        key = (file.name, file.checksum, id(file.source))
+        segment = workspace.restored_segments.get(key)
+        if not isinstance(segment, Segment):
+            segment = workspace.restored_segments[key] = cls(workspace, file)
+        return segment
 
     @classmethod
     def of_state(cls, workspace: Workspace, state: NDArray[Any] | Immutable) -> "Segment":
         """Return the segment whose `state` this is."""
         if isinstance(state, Segment):
             return state
-        return cls(workspace, pa.py_buffer(state.read() if isinstance(state, Immutable) else state.tobytes()))
+        if not isinstance(state, Immutable):
+            return cls(workspace, pa.py_buffer(state.tobytes()))
+        if state.stored_file is not None:
+            return cls.of_file(workspace, state.stored_file)
+        content = pa.py_buffer(state.read())
+        return cls(workspace, serialize_rows(unpack_rows(content)) if is_parquet(content) else content)
 
     @property
     def is_small(self) -> bool:
@@ -62,24 +72,41 @@ class Segment(Immutable):
         return self.size_bytes <= MOST_BYTES_IN_MEMORY
 
     def state(self) -> NDArray[np.uint8] | Immutable:
-        """Return its part of a checkpoint."""
-        return np.frombuffer(self.read(), np.uint8) if self.is_small else self
+        """Return its part of a checkpoint. It fetches nothing."""
+        return np.frombuffer(self.read(), np.uint8) if self.is_small and self.stored_file is None else self
 
     def open(self, names: list[str] | None = None) -> pa.Table:
-        """Return its rows, without copying them.
+        """Return its rows, without copying them if they are cached.
 
         ``names`` replace the stored ones: an edit that keeps a view's digest, such as an unread column, renumbers its columns.
         """
         rows = deserialize_rows(self.read())
         return rows if names is None or names == rows.schema.names else rows.rename_columns(names)
 
+    def open_once(self, columns: Collection[str] | None = None) -> pa.Table:
+        """Return its rows, or those of some columns that it has, and add nothing to the cache."""
+        return unpack_rows(self._content or self._cache.read_any(self._entry), columns)
+
+    def promote(self) -> None:
+        """Note that it was opened for a part of its rows, and so will probably be opened again."""
+        self._cache.promote(self._entry)
+
+    def demote(self) -> None:
+        """Undo `promote`."""
+        self._cache.demote(self._entry)
+
     def read(self) -> pa.Buffer:
-        if isinstance(self._content, Path):
-            return self._cache.map_file(self._content, self.size_bytes)
-        return self._content
+        return self._content or self._cache.read_decoded(self._entry)
+
+    def pack(self) -> bytes:
+        return bytes(self._cache.read_packed(self._entry) if self._content is None else pack_rows(self.open()))
+
+    def mark_stored(self, file: StoredFile) -> None:
+        super().mark_stored(file)
+        self._cache.mark_stored(self._entry, file)
 
 
-def cache_segment(settings: WorkerSettings, content: bytes) -> Segment:
-    """Keep a segment of a checkpoint in the workspace of this process."""
+def cache_segment(settings: WorkerSettings, file: StoredFile | bytes) -> Segment:
+    """Return a segment of a checkpoint, in the workspace of this process."""
     workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
-    return Segment(workspace, pa.py_buffer(content))
+    return Segment(workspace, pa.py_buffer(file)) if isinstance(file, bytes) else Segment.of_file(workspace, file)

@@ -6,8 +6,10 @@ left as they are instead: most reads skip them by their range of positions.
 """
 
 import copy
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import accumulate
 
 import numpy as np
 import pyarrow as pa
@@ -16,6 +18,7 @@ from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State
 from fluvial.stream_apps.operators.protocol import Arrays
 from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage.cache import FREQUENT_SHARE
 from fluvial.stream_apps.views.storage.changes import ADDED, consolidate, keys_of, measure_rows, numbers_of, take_rows
 from fluvial.stream_apps.views.storage.hashing import hash_contents
 from fluvial.stream_apps.views.storage.regions import Regions
@@ -25,6 +28,8 @@ from fluvial.stream_apps.views.storage.runs import (
     KeyRange,
     Page,
     Run,
+    RunTotals,
+    compute_statistics,
     divide_keys,
     find_slots,
     match_positions,
@@ -46,6 +51,10 @@ SEALED_ROWS = 32_000
 MOST_REMOVED_SHARE = 0.3
 # One write merges about so much. Larger merges are spread over several, because a rebalance waits for each.
 MERGE_STEP_BYTES = 128 << 20
+# However small the cache is, one pass merges so many runs.
+MIN_FAN_IN = 8
+# The array with the statistics of all pages. Checkpoints of 0.3 lack it.
+STATISTICS = "statistics"
 _LEAST_ID = -(1 << 63)
 
 
@@ -79,6 +88,7 @@ class _Merge:
     end: int
     steps: int
     remaining: list[KeyRange] | None = None
+    inputs: list[Page] = field(default_factory=list)
     merged: list[Page] = field(default_factory=list)
 
 
@@ -101,6 +111,8 @@ class Store:
         self._policy = policy
         self._adapt = adapt
         self._runs: list[Run] = []
+        # Item n covers the first n runs.
+        self._totals = [RunTotals()]
         self._long_merge: _Merge | None = None
 
     @property
@@ -115,19 +127,19 @@ class Store:
 
     @property
     def size_bytes(self) -> int:
-        """The size of all segments."""
-        return sum(segment.size_bytes for segment in self.segments)
+        """The decoded size of all segments."""
+        return self._totals[-1].size_bytes
 
     @property
     def row_bytes(self) -> int:
         """The mean size of a row."""
-        return sum(run.value_bytes for run in self._runs) // max(sum(run.rows for run in self._runs), 1)
+        return self._totals[-1].value_bytes // max(self._totals[-1].rows, 1)
 
     def write(self, changes: pa.Table) -> pa.Table:
         """Apply changes, and return them consolidated."""
         changes = consolidate(changes.select(self.schema.names))
         if len(changes):
-            self._runs.append(Run(self._cut(changes)))
+            self._replace_runs(len(self._runs), len(self._runs), [Run(self._cut(changes))])
             self._merge_if_due()
         return changes
 
@@ -142,35 +154,37 @@ class Store:
 
     def read_changes(self, regions: Regions, columns: Sequence[str]) -> Iterator[pa.Table]:
         """Yield the stored changes in merged regions, of one segment at a time, the oldest first."""
-        for rows, _, begins, ends in self._search(regions):
-            counts = ends - begins
-            numbers = np.arange(counts.sum()) + np.repeat(ends - np.cumsum(counts), counts)
-            yield take_rows(rows.select(columns), numbers)
+        for page, region_numbers in _search(self._list_pages(regions), regions):
+            rows, begins, ends = page.look_up(regions[region_numbers])
+            counts = np.maximum(ends - begins, 0)
+            if total := counts.sum():
+                yield take_rows(rows.select(columns), np.arange(total) + np.repeat(ends - np.cumsum(counts), counts))
 
     def count(self, regions: Regions) -> I64:
         """Return how many stored changes a read of each region would take. The scopes must ascend."""
         counts = np.zeros(len(regions), np.int64)
-        for _, numbers, begins, ends in self._search(regions):
-            counts[numbers] += ends - begins
+        for page, numbers in _search(self._list_pages(regions), regions):
+            if not self._is_by_time:
+                page.build_index(self._workspace.index_memory)
+            counts[numbers] += np.maximum(page.count(regions[numbers]), 0)
         return counts
 
     def shorten(self, regions: Regions, changes: int, direction: int) -> Regions:
         """Cut each region after about so many stored changes from its start (``direction`` 1) or its end (−1)."""
         limits = (regions.lasts if direction > 0 else regions.firsts).copy()
-        for rows, numbers, begins, ends in self._search(regions):
+        shortened = replace(regions, lasts=limits) if direction > 0 else replace(regions, firsts=limits)
+        # The nearest rows are usually in the first pages of this order. Pages beyond the limits so far are not opened.
+        for page, numbers in _search(self._list_pages(regions)[::direction], shortened):
+            rows, begins, ends = page.look_up(shortened[numbers])
             is_long = ends - begins > changes
             positions = keys_of(rows)[1][(begins + changes if direction > 0 else ends - 1 - changes)[is_long]]
-            nearest = np.minimum if direction > 0 else np.maximum
-            limits[numbers[is_long]] = nearest(limits[numbers[is_long]], positions)
-        return (
-            Regions(regions.scopes, regions.firsts, limits)
-            if direction > 0
-            else Regions(regions.scopes, limits, regions.lasts)
-        )
+            limits[numbers[is_long]] = positions
+        return shortened
 
     def scan(self, keys: KeyRange = (None, None)) -> Iterator[pa.Table]:
         """Yield the rows in their order, in parts of about a segment. No output may depend on where these end."""
-        pages = [page for page in _pages_of(self._runs) if page.overlaps(keys)]
+        runs = self._limit_fan_in(self._runs) if keys == (None, None) else self._runs
+        pages = [page for page in _pages_of(runs) if page.overlaps(keys)]
         for part in divide_keys(pages, SEGMENT_BYTES, keys):
             if len(rows := merge_range(pages, part, self.empty)):
                 yield rows
@@ -203,7 +217,7 @@ class Store:
 
     def purge(self) -> None:
         """Make sure that no segment has a removed row."""
-        if any(run.removals for run in self._runs):
+        if self._totals[-1].removals:
             self.compact()
 
     def cut_out(self, select: Callable[[pa.Table], Mask]) -> pa.Table:
@@ -213,7 +227,7 @@ class Store:
         for run in self._runs:
             pages = []
             for page in run.pages:
-                rows = page.open()
+                rows = page.open(self.schema.names)
                 if (is_selected := select(rows)).any():
                     selected.append(take_rows(rows, is_selected))
                     pages += self._cut(take_rows(rows, ~is_selected))
@@ -221,7 +235,7 @@ class Store:
                     pages.append(page)
             if pages:
                 runs.append(Run(pages))
-        self._runs = runs
+        self._replace_runs(0, len(self._runs), runs)
         self._long_merge = None
         return pa.concat_tables(selected)
 
@@ -229,6 +243,7 @@ class Store:
         """Return a store with the same segments, which changes independently of this one."""
         fork = copy.copy(self)
         fork._runs = self._runs[:]
+        fork._totals = self._totals[:]
         fork._long_merge = None
         return fork
 
@@ -243,7 +258,7 @@ class Store:
 
     def count_rows(self) -> int:
         """Return how many rows remain after all removals."""
-        return sum(run.rows - 2 * run.removals for run in self._runs)
+        return self._totals[-1].rows - 2 * self._totals[-1].removals
 
     def state(self) -> State:
         """Return the segments, for a checkpoint."""
@@ -252,45 +267,79 @@ class Store:
             for run_number, run in enumerate(self._runs)
             for number, page in enumerate(run.pages)
         }
+        if pages := _pages_of(self._runs):
+            statistics = b"".join(page.statistics for page in pages)
+            state[STATISTICS] = np.frombuffer(statistics, np.int64).reshape(len(pages), -1)
         if (merge := self._long_merge) is not None:
             state["merge"] = np.array([merge.first, merge.end, merge.steps], np.int64)
+            # A restored merge begins again. But the cache can only evict these once a checkpoint has uploaded them.
+            segments = [page.segment for page in merge.merged if not page.segment.is_small]
+            state |= {f"merged{number}": segment for number, segment in enumerate(segments)}
         return state
 
     def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned."""
+        """Take over what `state` has returned. It opens no segment, unless the statistics are missing."""
         runs: dict[int, list[Page]] = {}
-        for run, number in sorted(tuple(map(int, name.split("."))) for name in arrays if name != "merge"):
+        places = sorted(tuple(map(int, name.split("."))) for name in arrays if name[0].isdigit())
+        for row, (run, number) in enumerate(places):
             segment = Segment.of_state(self._workspace, arrays[f"{run}.{number}"])
-            runs.setdefault(run, []).append(Page(segment, self._adapt(segment.open(), self.schema), self._adapt))
-        self._runs = [Run(pages) for pages in runs.values()]
+            if STATISTICS in arrays:
+                statistics = arrays[STATISTICS][row].tobytes()
+            else:
+                statistics = compute_statistics(self._adapt(segment.open(), self.schema))
+            runs.setdefault(run, []).append(Page(segment, statistics, self.schema, self._adapt))
+        self._replace_runs(0, len(self._runs), [Run(pages) for pages in runs.values()])
         self._long_merge = _Merge(*arrays["merge"].tolist()) if "merge" in arrays else None
 
-    def _search(self, regions: Regions) -> Iterator[tuple[pa.Table, I64, I64, I64]]:
-        """Yield for each segment with matches, oldest first: its rows, the numbers of regions, and where these begin and end."""
+    def _replace_runs(self, first: int, end: int, runs: list[Run]) -> None:
+        self._runs[first:end] = runs
+        self._totals[first:] = accumulate(self._runs[first:], RunTotals.add, initial=self._totals[first])
+
+    def _list_pages(self, regions: Regions) -> list[Page]:
+        """Return the pages that may have positions of some regions, the oldest first."""
         if not len(regions):
-            return
+            return []
         least = int(regions.firsts.min())
         greatest = int(regions.lasts.max())
         slots = find_slots(regions.firsts, regions.lasts)
-        for page in _pages_of(self._runs):
-            if page.greatest_position < least or page.least_position > greatest or not page.slots & slots:
-                continue
-            first = int(regions.scopes.searchsorted(page.first_key[0]))
-            nearby = regions[first : regions.scopes.searchsorted(page.last_key[0], "right")]
-            numbers = first + np.flatnonzero(
-                (nearby.lasts >= page.least_position) & (nearby.firsts <= page.greatest_position)
-            )
-            if len(numbers):
-                rows = page.open()
-                begins, ends = regions[numbers].locate(keys_of(rows))
-                if (has_rows := ends > begins).any():
-                    yield rows, numbers[has_rows], begins[has_rows], ends[has_rows]
+        first_run = bisect_left(self._totals, least, lo=1, key=lambda totals: totals.greatest_position) - 1
+        return [
+            page
+            for page in _pages_of(self._runs[first_run:])
+            if page.greatest_position >= least and page.least_position <= greatest and page.slots & slots
+        ]
 
     def _cut(self, rows: pa.Table) -> list[Page]:
         count = max(round(measure_rows(rows) / SEGMENT_BYTES), 1)
         size = max(-(-len(rows) // count), 1)
         parts = [rows.slice(first, size) for first in range(0, len(rows), size)]
-        return [Page(Segment(self._workspace, serialize_rows(part)), part) for part in parts]
+        return [
+            Page(Segment(self._workspace, serialize_rows(part)), compute_statistics(part), part.schema, self._adapt)
+            for part in parts
+        ]
+
+    def _limit_fan_in(self, runs: list[Run]) -> list[Run]:
+        """Return runs with the same changes, of which the cache can hold a page each, by merging neighbours.
+
+        One pass over more runs would decode every page again for every range of keys.
+        """
+        max_bytes = FREQUENT_SHARE * self._workspace.cache.limit_bytes / 2  # for each of two threads
+        while len(runs) > MIN_FAN_IN:
+            sizes = [run.pages[0].segment.size_bytes for run in runs]
+            if sum(sizes) <= max(max_bytes, MIN_FAN_IN * max(sizes)):
+                break
+            # The smallest neighbours first: that copies the fewest bytes.
+            fan_in = max(int(max_bytes / max(sizes)), MIN_FAN_IN)
+            sums = np.convolve([run.value_bytes for run in runs], np.ones(fan_in), "valid")
+            first = int(sums.argmin())
+            merged = self._merge_runs(runs[first : first + fan_in])
+            runs = [run for run in (*runs[:first], merged, *runs[first + fan_in :]) if run.pages]
+        return runs
+
+    def _merge_runs(self, runs: list[Run]) -> Run:
+        pages = _pages_of(runs)
+        parts = (merge_range(pages, keys, self.empty) for keys in divide_keys(pages, SEGMENT_BYTES))
+        return Run([page for rows in parts for page in self._cut(rows)])
 
     def _merge_if_due(self) -> None:
         end = len(self._runs)
@@ -306,20 +355,20 @@ class Store:
                 self._long_merge = None
 
     def _advance(self, merge: _Merge) -> None:
-        pages = _pages_of(self._runs[merge.first : merge.end])
         if merge.remaining is None:
-            merge.remaining = divide_keys(pages, SEGMENT_BYTES)
+            merge.inputs = _pages_of(self._limit_fan_in(self._runs[merge.first : merge.end]))
+            merge.remaining = divide_keys(merge.inputs, SEGMENT_BYTES)
         for _ in range(len(merge.remaining) // merge.steps):
-            merge.merged += self._cut(merge_range(pages, merge.remaining.pop(0), self.empty))
+            merge.merged += self._cut(merge_range(merge.inputs, merge.remaining.pop(0), self.empty))
         merge.steps -= 1
         if not merge.steps:
-            self._runs[merge.first : merge.end] = [Run(merge.merged)] if merge.merged else []
+            self._replace_runs(merge.first, merge.end, [Run(merge.merged)] if merge.merged else [])
 
     def _choose_merge(self) -> int:
         """Return the oldest run that should be merged with all newer ones."""
         runs = self._runs
         oldest = 0 if self._long_merge is None else self._long_merge.end
-        if not oldest and sum(run.removals for run in runs) > MOST_REMOVED_SHARE * sum(run.rows for run in runs):
+        if not oldest and self._totals[-1].removals > MOST_REMOVED_SHARE * self._totals[-1].rows:
             return 0
         first = len(runs) - 1
         newer_rows = 0
@@ -339,6 +388,11 @@ class Store:
 
 def _pages_of(runs: Sequence[Run]) -> list[Page]:
     return [page for run in runs for page in run.pages]
+
+
+def _search(pages: Iterable[Page], regions: Regions) -> Iterator[tuple[Page, I64]]:
+    """Yield each page that may have rows of some regions, with the numbers of these."""
+    return ((page, numbers) for page in pages if len(numbers := page.select_regions(regions)))
 
 
 def _sum_hashes(pages: Iterable[Page], columns: Sequence[str]) -> int:

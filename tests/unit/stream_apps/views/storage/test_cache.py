@@ -1,28 +1,233 @@
-"""The disk cache of views keeps its limits, cleans up, and explains what goes wrong."""
+"""The disk cache keeps its limit, fetches only what is read, survives restarts and damage, and cleans up."""
 
 import errno
 import shutil
+import stat
+import zlib
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 import pytest
 
-from fluvial.stream_apps.views.storage.cache import FOLDER_PREFIX, DiskCache, ViewResourceError
-from fluvial.stream_apps.views.storage.segments import Segment
+from fluvial.errors import LostStateError
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, RemoteSegment, StoredFile
+from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
+from fluvial.stream_apps.views.storage import cache, segments, store
+from fluvial.stream_apps.views.storage.cache import DiskCache, ViewResourceError
+from fluvial.stream_apps.views.storage.changes import with_columns, with_sign
+from fluvial.stream_apps.views.storage.folder import FOLDER_PREFIX
+from fluvial.stream_apps.views.storage.hashing import LAST
+from fluvial.stream_apps.views.storage.regions import Regions
 from fluvial.stream_apps.views.workspace import Workspace
 
-MEGABYTE = pa.py_buffer(bytes(1 << 20))
+PAGE_ROWS = 400
+SCOPES = 20
+LARGE = 1 << 30
+SMALL = 60_000
+
+
+@pytest.fixture(autouse=True)
+def small_pages(monkeypatch):
+    monkeypatch.setattr(store, "SEALED_ROWS", PAGE_ROWS)
+    monkeypatch.setattr(store, "SEGMENT_BYTES", 40 * PAGE_ROWS)
+    monkeypatch.setattr(segments, "MOST_BYTES_IN_MEMORY", 0)
+
+
+@pytest.fixture
+def decodings(monkeypatch):
+    sizes = []
+    unpack_rows = cache.unpack_rows
+    monkeypatch.setattr(cache, "unpack_rows", lambda content: sizes.append(content.size) or unpack_rows(content))
+    return sizes
+
+
+def page_rows(number):
+    ids = np.arange(PAGE_ROWS) + number * PAGE_ROWS
+    signs = np.ones(PAGE_ROWS, np.int8)
+    values = np.random.default_rng(number).random(PAGE_ROWS)
+    return pa.table({SCOPE: ids % SCOPES, POSITION: ids, ID: ids, SIGN: signs, "value": values})
+
+
+def region(first, last):
+    return Regions(*np.array([[0], [first], [last]]))
+
+
+class Process:
+    """A store with a cache of its own, and the files that it has uploaded."""
+
+    def __init__(self, parent, limit, *, is_by_time=True):
+        workspace = Workspace(parent, LARGE, limit)
+        self.cache = workspace.cache
+        self.store = store.Store(workspace, page_rows(0).schema, is_by_time=is_by_time)
+        self.files = {}
+
+    def fetch(self, file):
+        return self.files[file.name]
+
+    def checkpoint(self):
+        state = self.store.state()
+        for name, part in state.items():
+            if isinstance(part, Immutable):
+                if part.stored_file is None:
+                    path = f"t/{len(self.files)}"
+                    content = self.files[path] = part.pack()
+                    part.mark_stored(StoredFile(path, zlib.crc32(content), part.size_bytes, len(content), None, self))
+                state[name] = RemoteSegment(part.stored_file)
+        return state
+
+    def fill(self, pages):
+        for number in range(pages):
+            self.store.write(page_rows(number))
+            state = self.checkpoint()
+        return state
+
+    def has_pages(self, pages):
+        expected = pa.concat_tables(map(page_rows, range(pages)))
+        return pa.concat_tables(self.store.scan()).sort_by(ID) == expected
+
+
+def list_files(parent):
+    return list(parent.glob("*/*.*"))
+
+
+def test_limit_evicts_and_dropped_segments_leave_no_file(tmp_path):
+    process = Process(tmp_path, SMALL)
+    process.fill(20)
+    assert process.has_pages(20)
+    assert process.cache.misses
+    assert sum(path.stat().st_size for path in list_files(tmp_path)) == process.cache.used_bytes <= SMALL
+    process.store.cut_out(lambda rows: np.ones(len(rows), np.bool_))
+    assert not list_files(tmp_path)
+    del process
+    assert not list(tmp_path.iterdir())
+
+
+def test_files_without_an_upload_stay_beyond_the_limit(tmp_path):
+    process = Process(tmp_path, 1)
+    process.store.write(page_rows(0))
+    assert process.has_pages(1)
+    process.checkpoint()
+    assert not list_files(tmp_path)
+
+
+def test_takeover_fetches_only_what_it_reads(tmp_path):
+    successor = Process(tmp_path, LARGE)
+    successor.store.restore(Process(tmp_path, LARGE).fill(10))
+    successor.checkpoint()
+    assert (successor.cache.misses, successor.store.count_rows()) == (0, 10 * PAGE_ROWS)
+    assert successor.store.read(region(PAGE_ROWS, PAGE_ROWS))[ID].to_pylist() == [PAGE_ROWS]
+    assert successor.cache.misses == 1
+    successor.store.shorten(region(-LAST, LAST), 1, -1)  # as `lag` does
+    assert successor.cache.misses == 2
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+def test_restart_keeps_the_files_of_the_state_and_no_others(tmp_path, is_killed):
+    first = Process(tmp_path, LARGE)
+    first.cache.folder.make_persistent()
+    state = first.fill(3)
+    first.store.write(page_rows(3))
+    first.checkpoint()
+    if is_killed:
+        shutil.copytree(first.cache.folder.path, tmp_path / f"{FOLDER_PREFIX}killed")
+    else:
+        first.cache.save()
+    first.store = None
+    successors = [Process(tmp_path, LARGE) for _ in range(2)]
+    for successor in successors:
+        successor.cache.folder.make_persistent()
+    for successor in successors:
+        successor.store.restore(state)
+        folder = successor.cache.folder
+        folder.release_leftovers()
+        folder.remove_abandoned(folder.list_abandoned())
+    assert len(list_files(tmp_path)) == 2 * 3
+    assert all(successor.has_pages(3) and not successor.cache.misses for successor in successors)
+    assert {stat.S_IMODE(folder.stat().st_mode) for folder in tmp_path.iterdir()} == {0o700}
+
+
+def overwrite(path):
+    before = path.stat()
+    while path.stat().st_mtime_ns == before.st_mtime_ns:
+        path.write_bytes(bytes(before.st_size))
+
+
+DAMAGES = {
+    "deleted": lambda path: shutil.rmtree(path.parent, ignore_errors=True),
+    "truncated": lambda path: path.write_bytes(b"cut"),
+    "overwritten": overwrite,
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_copies_are_fetched_again_or_reported(tmp_path, damage):
+    process = Process(tmp_path, LARGE)
+    process.fill(1)
+    process.store.write(page_rows(1))
+    for path in list_files(tmp_path):
+        DAMAGES[damage](path)
+    for _ in range(2):
+        assert process.store.read(region(0, 0)) == page_rows(0)[:1]
+    assert process.cache.misses == 1
+    with pytest.raises(LostStateError, match="before its upload"):
+        process.checkpoint()
+
+
+@pytest.mark.parametrize("disk_bytes", [0, 40_000])
+def test_full_disk_acts_like_the_limit(tmp_path, monkeypatch, disk_bytes):
+    write_bytes = Path.write_bytes
+
+    def write_if_room(path, content):
+        write_bytes(path, content)
+        if sum(file.stat().st_size for file in list_files(tmp_path)) > disk_bytes:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(Path, "write_bytes", write_if_room)
+    process = Process(tmp_path, LARGE)
+    process.fill(6)
+    assert process.has_pages(6)
+    assert sum(path.stat().st_size for path in list_files(tmp_path)) == process.cache.used_bytes <= disk_bytes
+
+
+def test_purge_of_more_runs_than_the_cache_holds_decodes_each_a_few_times(tmp_path, decodings):
+    process = Process(tmp_path, 400_000)
+    process.fill(40)
+    process.store.write(with_sign(page_rows(39), -1))
+    process.store.purge()
+    assert len(decodings) < 4 * 40
+    assert process.has_pages(39)
+
+
+def test_lookups_keep_their_pages_decoded_until_they_are_idle(tmp_path, monkeypatch, decodings):
+    monkeypatch.setattr(cache, "MAX_RECENT_BYTES", 20_000)
+    process = Process(tmp_path, LARGE)
+    process.fill(5)
+    for _ in range(3):
+        process.store.read(region(-LAST, LAST))
+    assert len(decodings) == 5
+    monkeypatch.setattr(cache, "IDLE_SECONDS", -1)
+    process.cache.evict()
+    assert not list(tmp_path.glob("*/*.arrow"))
+
+
+def test_large_groups_are_counted_without_their_files(tmp_path, decodings):
+    process = Process(tmp_path, 1, is_by_time=False)
+    keys = {SCOPE: np.arange(PAGE_ROWS) % 2, POSITION: np.zeros(PAGE_ROWS, np.int64)}
+    process.store.write(with_columns(page_rows(0), keys))
+    for _ in range(3):
+        assert process.store.count(region(0, 0)).tolist() == [PAGE_ROWS // 2]
+    assert len(decodings) == 1
 
 
 def test_only_the_folders_of_dead_processes_are_removed(tmp_path):
-    running = DiskCache(tmp_path, 1 << 20)
-    running.write_file(MEGABYTE)
+    running = DiskCache(tmp_path, LARGE)
     # A copy has the same files, but nobody holds its lock.
-    shutil.copytree(running.folder, tmp_path / f"{FOLDER_PREFIX}killed")
+    shutil.copytree(running.folder.path, tmp_path / f"{FOLDER_PREFIX}killed")
     foreign = tmp_path / f"{FOLDER_PREFIX}notes"
     foreign.mkdir()
     started = DiskCache(tmp_path, 1)
-    assert set(tmp_path.iterdir()) == {running.folder, started.folder, foreign}
+    assert set(tmp_path.iterdir()) == {running.folder.path, started.folder.path, foreign}
 
 
 @pytest.mark.parametrize("name", ["missing", "file"])
@@ -30,38 +235,3 @@ def test_unusable_directory_is_refused(tmp_path, name):
     (tmp_path / "file").touch()
     with pytest.raises(ViewResourceError, match=f"cannot keep the rows of views in .*{name}"):
         DiskCache(tmp_path / name, 1)
-
-
-def test_segments_count_against_the_limits_until_they_are_dropped(tmp_path):
-    workspace = Workspace(tmp_path, 16 << 20, 1 << 20)
-    segment = Segment(workspace, MEGABYTE)
-    with pytest.raises(ViewResourceError, match="views need more than 1 MB"):
-        Segment(workspace, MEGABYTE)
-    del segment
-    small = [Segment(workspace, MEGABYTE[: 64 << 10]) for _ in range(20)]
-    assert len(list(tmp_path.glob("*/*.arrow"))) == len(small) - 16
-
-
-def test_full_disk_is_reported_and_leaves_no_file(tmp_path, monkeypatch):
-    def write_a_part(path, content):
-        path.touch()
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    cache = DiskCache(tmp_path, 1 << 20)
-    monkeypatch.setattr(Path, "write_bytes", write_a_part)
-    with pytest.raises(ViewResourceError, match="No space left on device"):
-        cache.write_file(MEGABYTE)
-    assert (cache.budget.used_bytes, list(cache.folder.glob("*.arrow"))) == (0, [])
-
-
-def test_truncated_and_deleted_files_are_reported(tmp_path):
-    cache = DiskCache(tmp_path, 2 << 20)
-    path = cache.write_file(MEGABYTE)
-    path.write_bytes(b"cut")
-    with pytest.raises(ViewResourceError, match="it has 3 bytes instead of"):
-        cache.map_file(path, MEGABYTE.size)
-    shutil.rmtree(cache.folder)
-    with pytest.raises(ViewResourceError, match="it was deleted"):
-        cache.map_file(path, MEGABYTE.size)
-    with pytest.raises(ViewResourceError, match="it was deleted"):
-        cache.write_file(MEGABYTE)

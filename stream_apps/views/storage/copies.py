@@ -1,0 +1,70 @@
+"""Local copies of segments. A file is deleted with its object, so an eviction never takes it away from a reader."""
+
+import weakref
+import zlib
+from contextlib import suppress
+from pathlib import Path
+
+import pyarrow as pa
+
+
+class MemoryCopy:
+    """Stands in for a file while the disk is full."""
+
+    def __init__(self, content: pa.Buffer) -> None:
+        self.size_bytes = content.size
+        self._content = content
+
+    def read(self) -> pa.Buffer:
+        """Return the bytes."""
+        return self._content
+
+
+class DecodedFile:
+    """An Arrow stream. Most reads need few of its bytes, so only its size and modification time are verified."""
+
+    def __init__(self, path: Path) -> None:
+        weakref.finalize(self, remove_file, path)
+        status = path.stat()
+        self.path = path
+        self.size_bytes = status.st_size
+        self._modified_ns = status.st_mtime_ns
+
+    def read(self) -> pa.Buffer:
+        """Map the file, or raise `OSError`. Only the pages that are used count as memory, until the result is dropped."""
+        status = self.path.stat()
+        if (status.st_size, status.st_mtime_ns) != (self.size_bytes, self._modified_ns):
+            raise OSError(f"another program has changed {self.path}")
+        with pa.memory_map(str(self.path)) as file:
+            return file.read_buffer()
+
+
+class PackedFile:
+    """Its name is ``<number>.<checksum>``. After the upload, ``.<key>`` follows, by which a later process finds it."""
+
+    def __init__(self, path: Path) -> None:
+        weakref.finalize(self, remove_file, path)
+        self.path = path
+        self.size_bytes = path.stat().st_size
+        self.checksum = path.name.split(".")[1]
+
+    def read(self) -> pa.Buffer:
+        """Return the verified bytes, or raise `OSError`."""
+        content = pa.py_buffer(self.path.read_bytes())
+        if compute_checksum(content) != self.checksum:
+            raise OSError(f"{self.path} is damaged")
+        return content
+
+
+Copy = MemoryCopy | DecodedFile | PackedFile
+
+
+def compute_checksum(content: pa.Buffer) -> str:
+    """Return the checksum in the name of a `PackedFile`."""
+    return f"{zlib.crc32(content):08x}"
+
+
+def remove_file(path: Path) -> None:
+    """Delete a file, if possible."""
+    with suppress(OSError):
+        path.unlink()

@@ -1,0 +1,183 @@
+"""The two forms of stored rows: an Arrow stream, which is read without a copy, and a *packed* file, which is small.
+
+A packed file is Parquet. Declared columns have their values, so other tools can read the files of a table. Internal columns,
+whose names begin with two underscores, may be reduced to what the file's metadata cannot say:
+
+    {"__position": {"equals": "event_time"}}    the column has only nulls
+    {"__id": {"step": 65536, "base": 3}}        the column has (value − base) / step
+
+Rows that Parquet would change, such as intervals, are packed as a compressed Arrow stream instead.
+"""
+
+import base64
+import json
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.ipc
+import pyarrow.parquet as pq
+
+from fluvial.formats.columnar.records import I64
+from fluvial.stream_apps.views.storage.hashing import as_array
+
+# So many values decide the encoding of a column. Smaller files are not worth a reduction.
+SAMPLE_ROWS = 2048
+_METADATA_KEY = b"fluvial"
+_PARQUET_MAGIC = b"PAR1"
+_DICTIONARY = "RLE_DICTIONARY"
+_DELTA = "DELTA_BINARY_PACKED"
+_PLAIN = "PLAIN"
+_WORD_TYPES = (pa.int64(), pa.timestamp("us"), pa.timestamp("us", "UTC"))
+# Parquet is known to keep these. Files with other types are checked.
+_EXACT_TYPES = frozenset(
+    (*_WORD_TYPES, pa.bool_(), pa.int8(), pa.int32(), pa.float64(), pa.date32(), pa.large_string(), pa.large_binary())
+)
+
+_Reduction = dict[str, Any]
+
+
+def serialize_rows(rows: pa.Table) -> pa.Buffer:
+    """Return an Arrow stream with one batch."""
+    rows = rows.combine_chunks()
+    # A growing buffer would be copied several times, and be up to twice too large.
+    content = pa.allocate_buffer(_write_rows(rows, pa.MockOutputStream()))
+    _write_rows(rows, pa.FixedSizeBufferWriter(content))
+    return content
+
+
+def _write_rows(rows: pa.Table, sink: pa.NativeFile, options: pa.ipc.IpcWriteOptions | None = None) -> int:
+    with pa.ipc.new_stream(sink, rows.schema, options=options) as stream:
+        stream.write_table(rows)
+    return int(sink.tell())
+
+
+def deserialize_rows(content: Any) -> pa.Table:
+    """Return the rows of an Arrow stream, without copying them."""
+    return pa.ipc.open_stream(content).read_all()
+
+
+def pack_rows(rows: pa.Table) -> pa.Buffer:
+    """Return the packed file of some rows."""
+    unchecked = [number for number, kind in enumerate(rows.schema.types) if kind not in _EXACT_TYPES]
+    with suppress(pa.ArrowInvalid, pa.ArrowNotImplementedError, pa.ArrowTypeError, OSError):
+        content = _write_parquet(rows)
+        if not unchecked or _as_sent(unpack_rows(content).select(unchecked)) == _as_sent(rows.select(unchecked)):
+            return content
+    sink = pa.BufferOutputStream()
+    _write_rows(rows, sink, pa.ipc.IpcWriteOptions(compression="zstd", use_threads=False))
+    return sink.getvalue()
+
+
+def is_parquet(content: pa.Buffer) -> bool:
+    """Return whether bytes are Parquet, and no Arrow stream."""
+    return bytes(content[: len(_PARQUET_MAGIC)]) == _PARQUET_MAGIC
+
+
+def unpack_rows(content: pa.Buffer, names: Collection[str] | None = None) -> pa.Table:
+    """Return the rows of a packed file or an Arrow stream; with ``names``, only those of these columns that it has."""
+    if not is_parquet(content):
+        rows = deserialize_rows(content)
+        return rows if names is None else rows.select([name for name in rows.schema.names if name in names])
+    file = pq.ParquetFile(pa.BufferReader(content), pre_buffer=False)
+    metadata = json.loads(file.metadata.metadata[_METADATA_KEY])
+    schema = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(metadata["schema"])))
+    fields = dict(zip(file.schema_arrow.names, schema, strict=True))
+    fields = {name: field for name, field in fields.items() if names is None or field.name in names}
+    reductions = metadata["reductions"]
+    sources = {name: reductions.get(name, {}).get("equals", name) for name in fields}
+    rows = file.read(list(dict.fromkeys(sources.values())), use_threads=False)
+    arrays = []
+    for name, source in sources.items():
+        values = as_array(rows[source])
+        if source in reductions:
+            values = pa.array(_as_words(values) * reductions[source]["step"] + reductions[source]["base"])
+        # Parquet renames the items of lists, which only a view undoes.
+        arrays.append(values.cast(fields[name].type).view(fields[name].type))
+    return pa.Table.from_arrays(arrays, schema=pa.schema(fields.values(), schema.metadata))
+
+
+def _as_sent(rows: pa.Table) -> pa.Buffer:
+    """Return the bytes that a shuffle would publish. They must not depend on whether the rows were packed meanwhile."""
+    return serialize_rows(rows.take(np.arange(len(rows))))
+
+
+def _write_parquet(rows: pa.Table) -> pa.Buffer:
+    names = rows.schema.names
+    if "" in names or len(set(names)) < len(names):
+        names = [f"__{number}" for number in range(len(names))]
+    columns = dict(zip(names, map(as_array, rows.columns), strict=True))
+    reductions = _reduce_columns(columns) if len(rows) >= SAMPLE_ROWS else {}
+    encodings = {name: _choose_encoding(values) for name, values in columns.items()}
+    stored = pa.table(columns)
+    sink = pa.BufferOutputStream()
+    with pq.ParquetWriter(
+        sink,
+        stored.schema,
+        compression="zstd",
+        compression_level=1,
+        use_dictionary=[name for name in names if encodings[name] == _DICTIONARY],
+        column_encoding={name: _DELTA for name in names if encodings[name] == _DELTA},
+        write_statistics=[name for name in names if not _is_internal(name)],
+    ) as writer:
+        writer.write_table(stored)
+        metadata = {"schema": base64.b64encode(rows.schema.serialize()).decode(), "reductions": reductions}
+        writer.add_key_value_metadata({_METADATA_KEY: json.dumps(metadata)})
+    return sink.getvalue()
+
+
+def _is_internal(name: str) -> bool:
+    return name.startswith("__")
+
+
+def _as_words(values: pa.Array) -> I64:
+    words: I64 = values.view(pa.int64()).to_numpy()
+    return words
+
+
+def _reduce_columns(columns: dict[str, pa.Array]) -> dict[str, _Reduction]:
+    """Replace internal columns with smaller ones, and return how to restore these."""
+    reductions: dict[str, _Reduction] = {}
+    originals: dict[str, I64] = {}
+    for name in sorted(columns, key=_is_internal):
+        values = columns[name]
+        if values.type not in _WORD_TYPES or values.null_count:
+            continue
+        words = _as_words(values)
+        if _is_internal(name):
+            if repeated := next((other for other in originals if np.array_equal(originals[other], words)), None):
+                reductions[name] = {"equals": repeated}
+                columns[name] = pa.nulls(len(values), values.type)
+            elif (step := _find_step(words)) > 1:
+                reductions[name] = {"step": step, "base": int(words[0]) % step}
+                columns[name] = pa.array(words // step).view(values.type)
+        originals[name] = words
+    return reductions
+
+
+def _find_step(words: I64) -> int:
+    """Return a common divisor of all differences. Parquet would spend bits on it in each value."""
+    sample = np.append(words[:64], words[:: max(len(words) // 256, 1)])
+    step = int(np.gcd.reduce(np.diff(sample)))
+    return step if step > 1 and (words - words // step * step == int(words[0]) % step).all() else 1
+
+
+def _choose_encoding(values: pa.Array) -> str:
+    kind = values.type
+    if pa.types.is_nested(kind) or pa.types.is_boolean(kind):
+        return _PLAIN
+    sample = values[:SAMPLE_ROWS].drop_null()
+    distinct = len(sample.unique())
+    if not (pa.types.is_integer(kind) or pa.types.is_timestamp(kind) or pa.types.is_date32(kind)):
+        return _DICTIONARY if distinct < 0.95 * len(sample) else _PLAIN
+    if len(sample) < 2:
+        return _PLAIN
+    numbers = sample.to_numpy(zero_copy_only=False).astype(np.int64).astype(np.float64)
+    differences = np.diff(numbers)
+    delta_bits = np.log2(1 + 4 * np.median(np.abs(differences - np.median(differences))))
+    if distinct < 0.5 * len(sample) and np.log2(distinct) < delta_bits:
+        return _DICTIONARY
+    is_hash = delta_bits > 56
+    return _PLAIN if is_hash else _DELTA

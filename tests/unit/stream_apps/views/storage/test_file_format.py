@@ -1,0 +1,55 @@
+"""Packed files give back exactly the rows that went in, and other tools can read those of tables."""
+
+import duckdb
+import numpy as np
+import pyarrow as pa
+import pytest
+
+from fluvial.stream_apps.views.storage.file_format import is_parquet, pack_rows, serialize_rows, unpack_rows
+from support.dataflows import reference_database
+
+ROWS = 3_000
+NUMBER_TYPES = "BOOLEAN TINYINT SMALLINT INTEGER UTINYINT USMALLINT UINTEGER FLOAT DECIMAL(4,1) DECIMAL(38,9) HUGEINT"
+PARQUET_VALUES = [
+    *(f"(n % 100)::{name}" for name in NUMBER_TYPES.split()),
+    *(f"['nan', '-nan', '0.0', '-0.0', 'inf'][1 + n % 5]::{name}" for name in ("FLOAT", "DOUBLE")),
+    *(f"make_timestamp(n * 1000000)::{name}" for name in ("DATE", "TIME", "TIMESTAMP", "TIMESTAMPTZ", "TIMESTAMP_NS")),
+    "['infinity', '-infinity'][1 + n % 2]::TIMESTAMP",
+    "[-9223372036854775808, 9223372036854775807, 0][1 + n % 3]::BIGINT",
+    "[-9223372036854775808, 0][1 + n % 2]::BIGINT",
+    "-n * 65536 + 3",
+    "if(n = 1001, 7, n * 1000)",
+    "hash(n)",
+    "NULL::BIGINT",
+    "repeat('é', n % 3)",
+    "encode(n::VARCHAR)",
+    "md5(n::VARCHAR)::UUID",
+    "[[n, NULL], [], NULL]",
+    "{'a': n, 'b': [{'c': 'x', 'd': true}, NULL]}",
+    "MAP {'a': [n], 'b': NULL}",
+    "[MAP {'a': {'b': 'c'}}]",
+]
+OTHER_VALUES = ["to_days(n::INTEGER)", "(n, 'a')", "[n, n]::BIGINT[2]", "make_timestamp(n)::TIMESTAMP_S", "NULL"]
+
+
+@pytest.mark.parametrize("value", PARQUET_VALUES + OTHER_VALUES)
+def test_unpacked_rows_are_published_as_the_same_bytes(value):
+    query = f"""SELECT v AS __c0, v AS __c1, w AS "a.b" FROM (SELECT n, {value} AS v FROM range({ROWS}) t(n))
+        LEFT JOIN (SELECT n, {value} AS w FROM range(0, {ROWS}, 2) t(n)) USING (n) ORDER BY n"""
+    named = pa.table(reference_database().sql(query))
+    for rows in (named, named.rename_columns([""] * 3), named[5:6]):
+        content = pack_rows(rows)
+        numbers = np.arange(len(rows))
+        assert serialize_rows(unpack_rows(content).take(numbers)) == serialize_rows(rows.take(numbers))
+        assert is_parquet(content) or value in OTHER_VALUES
+
+
+def test_internal_columns_cost_little_and_declared_ones_stay_readable(tmp_path):
+    times = np.random.default_rng(1).integers(1, 1 << 20, 20_000).cumsum() * 1_000
+    declared = pa.table({"time": pa.array(times, pa.timestamp("us"))})
+    rows = declared.add_column(0, "__position", [times]).add_column(1, "__id", [np.arange(len(times)) << 16 | 3])
+    content = pack_rows(rows)
+    assert content.size < 1.05 * pack_rows(declared).size
+    assert unpack_rows(content, ["__position", "added"]) == rows.select(["__position"])
+    (tmp_path / "rows.parquet").write_bytes(content)
+    assert pa.table(duckdb.read_parquet(str(tmp_path / "rows.parquet")).select("time")) == declared
