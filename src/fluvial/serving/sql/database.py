@@ -32,7 +32,7 @@ from fluvial.serving.sql.statements import References, check_text, find_position
 from fluvial.serving.sql.store import CassandraStore, Store
 from fluvial.serving.sql.tables import SqlTable, StoredTables, find_tables
 from fluvial.serving.sql.zones import default_zone, duckdb_zone, likely_zone, name_offset
-from fluvial.serving.web.keys import RAW_PREFIX
+from fluvial.serving.web.keys import RAW_PREFIX, raw_permission
 from fluvial.settings import Settings
 from fluvial.storage.cassandra import connected
 
@@ -76,7 +76,7 @@ class Options:
         timeout_seconds: a time limit, if it is shorter than ``sql.timeout_seconds``.
         macros: DDL of macros that the statement calls. It is not checked, so it must contain no text of a user.
         reserve: gets the size in bytes of a growing result in `Database.collect`, and raises an error to refuse it.
-        warn: gets each reason why the result may be incomplete, before its first row.
+        warn: gets each reason why the result may be incomplete or unexpected, before its first row.
     """
 
     zone: str | None = None
@@ -234,6 +234,8 @@ class Database:
         for name in sorted((references.tables - references.own_tables - sources.keys()) | filled):
             if name not in readable:
                 raise self._missing(name, readable, find_position(statement, references.table_offsets.get(name)))
+            if (raw_name := raw_permission(name)) in readable and readable[name].permission != raw_name:
+                options.warn(f"{name} is not the declared table of that name, which is {quote_name(raw_name)} here")
         for name, table in readable.items():
             if name in references.tables or (references.lists_tables and table.is_listed()):
                 sources.setdefault(name, table.source())
@@ -249,7 +251,7 @@ class Database:
         return {name: table for name, table in tables if not table.permission or permissions.may_read(table.permission)}
 
     def _missing(self, name: str, readable: Mapping[str, SqlTable], position: int | None) -> StatementError:
-        hint = f"the tables are {', '.join(readable)}"
+        hint = f"the tables are {', '.join(other for other in readable if not other.startswith(RAW_PREFIX))}"
         if name in self._tables[1]:
             if (permission := self._tables[1][name].permission or "").startswith(RAW_PREFIX):
                 hint = f"raw rows need a grant of their own: `fluvial keys add NAME --read {permission}`"

@@ -41,7 +41,8 @@ class StoredTables:
     """The declared tables of events and changing tables. Their sources follow Kafka, so they outlive statements.
 
     Attributes:
-        tables: by name in lower case. As in views, the name of a topic stands for its table too.
+        tables: by name in lower case. As in views, the name of a topic stands for its table too. So does its
+            `raw_permission`, which no other table can hide.
     """
 
     def __init__(self, settings: Settings, catalog: Catalog) -> None:
@@ -54,7 +55,8 @@ class StoredTables:
             source = partial(self._open, name)
             self.tables[name.lower()] = SqlTable(source, raw_permission(name))
             topic = table.topic.removeprefix(settings.kafka.topic_prefix).lower()
-            self.tables.setdefault(topic, SqlTable(source, raw_permission(name), is_listed=lambda: False))
+            for alias in (topic, raw_permission(name)):
+                self.tables.setdefault(alias, SqlTable(source, raw_permission(name), is_listed=lambda: False))
 
     def close(self) -> None:
         """Close the connections of all sources."""

@@ -149,9 +149,11 @@ def test_limits_count_the_rows_of_the_files_that_are_read(database, opened_files
     assert len(opened_files) < HOURS
 
 
-def test_catalogues_need_no_kafka_and_archives_keep_their_names(database):
+def test_catalogues_need_no_kafka_and_archives_keep_their_names(database, caplog):
     assert {"readings", "parts"} <= set(database.query("SHOW TABLES")["name"].to_pylist())
     assert "power" in database.query("DESCRIBE events_readings")["column_name"].to_pylist()
+    assert '"raw:events_readings"' in caplog.text
+    assert database.query('DESCRIBE "raw:events_readings"')["column_name"].to_pylist() == ["id"]
 
 
 @pytest.mark.parametrize(

@@ -32,6 +32,8 @@ def test_services_may_write_all_that_a_view_needs() -> None:
     inputs = {"sales", "fluvial.items.shuffle", "fluvial-worker.checkpoints.segments"}
     assert inputs <= topics("worker", "Read")
     assert inputs | {"fluvial.items", "fluvial.items.shuffle.dead-letter"} <= topics("worker", "Write")
+    of_tables = {"fluvial-worker.checkpoints", "fluvial-worker.deployment", "fluvial.erased-records"}
+    assert inputs | of_tables <= topics("api", "Read")
     assert "fluvial.items" in topics("sink", "Read")
     assert "items" in {grant.table for grant in rights["sink"].grants if grant.permission == "MODIFY"}
     assert "sales" in topics("erase", "Write")
