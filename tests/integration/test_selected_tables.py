@@ -62,7 +62,6 @@ def views(cluster_settings, tmp_path):
     settings = configured(
         cluster_settings,
         storage={"url": str(tmp_path / "files")},
-        gateway={"keys_file": tmp_path / "keys.json"},
         api={
             "url": f"http://127.0.0.1:{PORTS.pick()}",
             "mysql_url": f"mysql://127.0.0.1:{PORTS.pick()}",

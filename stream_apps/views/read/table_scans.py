@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from functools import partial
 from typing import NamedTuple
 
@@ -12,6 +12,7 @@ import pyarrow.compute as pc
 
 from fluvial.serving.sql.conditions import MAX_MS, MIN_MS, Condition, listed_keys
 from fluvial.serving.sql.demands import Demand
+from fluvial.serving.sql.sandbox import POLL_SECONDS
 from fluvial.serving.sql.series import has_prefix
 from fluvial.serving.sql.sources import BATCH_ROWS, Advance, Scan
 from fluvial.stream_apps.views.storage.hashing import LAST, hash_rows
@@ -52,7 +53,7 @@ class StoredTableScan(Scan):
         self.most_rows = sum(part.rows for part in self._parts)
 
     def batches(self, advance: Advance) -> Iterator[pa.RecordBatch]:
-        for rows in _read_in_order(self._parts, self._concurrency):
+        for rows in _read_in_order(self._parts, self._concurrency, advance):
             advance(1 / len(self._parts))
             if not len(self._schema):
                 yield pa.record_batch({"": pa.nulls(len(rows))})
@@ -78,7 +79,7 @@ class StoredTableScan(Scan):
         pages = [page for run in table.store.runs for page in run.pages if self._may_have_rows(page)]
         if not len(self._schema):  # as for count(*), which needs no file
             return [_Part(partial(_make_empty_rows, page.rows), 0) for page in pages]
-        return [_Part(page.open, page.rows) for page in pages]
+        return [_Part(partial(page.open, self._schema.names), page.rows) for page in pages]
 
     def _may_have_rows(self, page: Page) -> bool:
         has_times = any(
@@ -113,15 +114,22 @@ def _make_empty_rows(count: int) -> pa.Table:
     return pa.table({"": pa.nulls(count)})
 
 
-def _read_in_order(parts: Iterable[_Part], concurrency: int) -> Iterator[pa.Table]:
+def _read_in_order(parts: Iterable[_Part], concurrency: int, advance: Advance) -> Iterator[pa.Table]:
     pool = ThreadPoolExecutor(concurrency, "fluvial-files")
     reads = deque[Future[pa.Table]]()
     try:
         for part in parts:
             reads.append(pool.submit(part.read))
             if len(reads) == concurrency:
-                yield reads.popleft().result()
+                yield _wait_for(reads.popleft(), advance)
         while reads:
-            yield reads.popleft().result()
+            yield _wait_for(reads.popleft(), advance)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
+
+
+def _wait_for(read: Future[pa.Table], advance: Advance) -> pa.Table:
+    """Return its rows. A store that hangs must not keep a statement beyond its time limit."""
+    while not wait([read], POLL_SECONDS).done:
+        advance(0)
+    return read.result()

@@ -7,6 +7,7 @@ with TableReader(settings, catalog, "readings") as reader:
 """
 
 import asyncio
+import os
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -97,7 +98,9 @@ class TableReader:
         self._topic = self._step.table.topic
         self._plan = catalog.plans(name)[self._topic]
         self._checkpoint_topic = settings.kafka.topic(checkpoint_topic(worker.group))
-        self._workspace = open_workspace(worker.view_cache_dir, worker.view_memory_mb, worker.view_disk_mb)
+        # The API and commands often have the settings of the workers, but not their disk.
+        cache_dir = worker.view_cache_dir if os.access(worker.view_cache_dir, os.W_OK) else ""
+        self._workspace = open_workspace(cache_dir, worker.view_memory_mb, worker.view_disk_mb)
         self._admin = KafkaAdmin.connect(settings.kafka)
         self._resources = ExitStack()
         self._registry = self._resources.enter_context(Registry(settings.registry))
@@ -197,7 +200,8 @@ class TableReader:
         store = CheckpointStore(settings.kafka, self._checkpoint_topic, partitions)
         store.segments.keep = partial(cache_segment, settings.worker)
         read = partial(read_topic, settings.kafka, self._checkpoint_topic)
-        topics = [self._topic, seed_name(self._topic)]
+        rebuild = self.deployment.rebuilds.get(self._step.name)
+        topics = [self._topic, *([seed_name(self._topic, rebuild.seed)] if rebuild else [])]
         return ComponentFollower(read, store.segments, self._step.name, topics, settings.worker.generation)
 
     def _read_deployment(self, partitions: int) -> None:
@@ -229,8 +233,8 @@ class TableReader:
         require_same_shape(self._topic, before, now, since=f"the checkpoint of table {name}")
         if checkpoint and partition.component["fingerprint"] != self._step.digest:
             raise CheckpointError(f"table {name} is stored with another time, identity or primary key", hint=APPLY_HINT)
-        if not checkpoint and self._rebuilds[number].lacks_seed(None):
-            raise CheckpointError(f"table {name} is being rebuilt", hint="let `fluvial apply` finish")
+        if not checkpoint and self._rebuilds[number].list_missing_seeds(None):
+            raise CheckpointError(f"table {name} has no checkpoint of its rebuild", hint=APPLY_HINT)
         if partition.next_offset > end_offset:
             raise CheckpointError(
                 f"{self._topic}[{number}] has lost records that table {name} has stored", hint=APPLY_HINT
