@@ -10,7 +10,7 @@ from faust.types import TP
 
 from fluvial.errors import CheckpointError
 from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.moved_sources import require_same_sources
 from fluvial.stream_apps.partition_state import PartitionState
@@ -58,6 +58,9 @@ class Assignment:
 
     async def update(self, tps: frozenset[TP]) -> None:
         """Restore the partitions that are new."""
+        await self._drop_replaced_states()
+        if any(plan.erasing_steps for plan in self.factory.plans.values()):
+            await self.checkpoints.store.register_storage(await self.checkpoints.publisher())
         new = [tp for tp in tps if tp not in self.states and tp.topic in self.factory.plans]
         groups = self._load_groups(new)
         lacks_checkpoints = False
@@ -73,6 +76,13 @@ class Assignment:
             starts = {tp.partition: self.states[tp].stage.live_offset for tp in new if tp.topic == topic}
             log.info("%s: reading %s", topic, ", ".join(f"[{p}] from {at}" for p, at in sorted(starts.items())))
 
+    async def _drop_replaced_states(self) -> None:
+        """Drop the states that have had another owner meanwhile, who may have removed their files."""
+        for place in await self.checkpoints.store.find_unlinked(list(map(self.checkpoints.id_of, self.states))):
+            tp = TP(place.topic, place.partition)
+            del self.states[tp]
+            self.metrics.revoked(tp)
+
     def _load_groups(self, tps: list[TP]) -> Iterator[_Snapshots]:
         """Yield the checkpoints of some partitions, and then check those of other topics that were read with them. Blocking."""
         store = self.checkpoints.store
@@ -85,14 +95,14 @@ class Assignment:
         self._loads.append(asyncio.ensure_future(asyncio.to_thread(lambda: next(groups, {}))))
         return await asyncio.shield(self._loads[-1])
 
-    def _keep_segment(self, content: bytes) -> Immutable:
+    def _keep_segment(self, file: StoredFile) -> Immutable:
         # Only deployments with views load DuckDB and Arrow.
         from fluvial.stream_apps.views.storage.segments import cache_segment
 
         if self.app.should_stop:
             raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
         self.app.is_restoring = True
-        return cache_segment(self.factory.settings, content)
+        return cache_segment(self.factory.settings, file)
 
     async def _restore(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
         stage = self.factory.new_stage(tp.topic, tp.partition)

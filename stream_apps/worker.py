@@ -24,6 +24,7 @@ from fluvial.plan.steps import Step
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.admission import Admission
 from fluvial.stream_apps.assignment import Assignment
+from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS, SWEEP_SECONDS
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.extensions import WorkerExtension
@@ -98,6 +99,8 @@ class WorkerServices:
     guard: TopicGuard | None = None
     check_stores: Callable[[], None] | None = None
     erased: ErasedOffsets = field(default_factory=dict)
+    #: How long unused files stay.
+    grace_seconds: float = GRACE_SECONDS
 
 
 class Worker:
@@ -137,7 +140,10 @@ class Worker:
             clients.rng,
             clients.cpu_clock,
             read_segments=clients.read_segments,
+            storage=clients.storage,
+            clock=clients.clock,
         )
+        store.remover.grace_seconds = services.grace_seconds
         self._states: dict[TP, PartitionState] = {}
         #: The options of the publisher, which extensions may change before the start.
         self.max_in_flight = MAX_IN_FLIGHT_RECORDS
@@ -341,6 +347,7 @@ class Worker:
 
     def _start_timers(self) -> None:
         self.app.timer(self._settings.checkpoint_seconds, name="fluvial.checkpoints")(self._checkpoints.write_if_due)
+        self.app.timer(SWEEP_SECONDS, name="fluvial.files")(self._checkpoints.tend_files)
         self.app.timer(FLUSH_SECONDS, name="fluvial.flush")(partial(self.visit_partitions, self.flush_if_due))
         if self._guard is not None:
             self.app.timer(CHECK_SECONDS, name="fluvial.topics")(partial(self._stop_on_error, self._guard.check))

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from fluvial.errors import CheckpointError
 from fluvial.stream_apps.checkpoints.index import ReadTopic, RecordsByKey, StoredRecord
-from fluvial.stream_apps.checkpoints.segments import SegmentStore, is_link
+from fluvial.stream_apps.checkpoints.segments import SegmentStore
 from fluvial.stream_apps.checkpoints.store import (
     StateId,
     StoredCheckpoints,
@@ -86,6 +86,7 @@ class ComponentFollower:
             if dropped := {offset for key, offset in offsets.items() if not records[key].value}:
                 again = self._read({number: (min(dropped), max(dropped))})
                 records.update((record.key, record) for record in again if record.offset in dropped)
+            offsets = {key: records[key].offset for key in listed.list_records(place)}
             stored = {place: StoredCheckpoints(place, offsets, {listed.key: listed})}
             if loaded := read_snapshots(lambda _: iter(records.values()), {place: number}, stored, self._segments):
                 return loaded[place].snapshot
@@ -101,7 +102,7 @@ class ComponentFollower:
             check()
             partition = partitions[record.partition]
             partition.next_offset = record.offset + 1
-            if not record.key.startswith(self._prefixes) or is_link(record.key):
+            if not record.key.startswith(self._prefixes):
                 continue
             if replaced := partition.records.pop(record.key, None):
                 buffered_bytes -= len(replaced.value or b"")
@@ -127,11 +128,11 @@ class ComponentFollower:
         partition.components = {}
         for source, components in by_source.items():
             components.sort(key=lambda component: component.progress, reverse=True)
-            complete = [one for one in components if one.listed.keys(one.place).keys() <= partition.records.keys()]
+            complete = [one for one in components if one.listed.list_records(one.place) <= partition.records.keys()]
             is_complete &= complete[:1] == components[:1]
             partition.components[source] = complete[:MAX_MANIFESTS]
             for place, listed, _ in partition.components[source]:
-                needed_keys |= {listed.key, *listed.keys(place)}
+                needed_keys |= listed.list_records(place)
         partition.records = {key: record for key, record in partition.records.items() if key in needed_keys}
         return is_complete
 

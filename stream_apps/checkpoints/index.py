@@ -6,10 +6,12 @@ value. Where a missed deletion would do harm, use `KeyIndex.read_exactly`.
 
 import asyncio
 import threading
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import count
 from typing import NamedTuple
+
+from fluvial.transport.publisher import ProducerRecord, Publisher
 
 # Missed deletions would take memory for good, so every so many reads of a partition are exact.
 READS_PER_EXACT_READ = 1_000
@@ -110,3 +112,12 @@ class KeyIndex:
             second_pass.add(record)
         index.records = second_pass.records
         index.next_offset = second_pass.next_offset
+
+
+async def write_keys(
+    publisher: Publisher, topic: str, partition: int, keys: Sequence[bytes], value: bytes | None
+) -> None:
+    """Give keys one value (None deletes them), and wait for the acknowledgement."""
+    if keys:
+        records = [ProducerRecord(key, value, partition=partition) for key in keys]
+        await (await publisher.publish_records(topic, records))

@@ -29,14 +29,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cache, partial
 from itertools import chain, takewhile
 from typing import Any, NamedTuple, TypeVar
 
 from numpy.typing import NDArray
 
 from fluvial.diagnostics import failpoints
-from fluvial.errors import CheckpointError, PublishError, TransportError
+from fluvial.errors import CheckpointError, FluvialError, PublishError, TransportError
 from fluvial.settings import KafkaSettings, Settings
 from fluvial.stream_apps.checkpoints.format import (
     Manifest,
@@ -50,17 +50,23 @@ from fluvial.stream_apps.checkpoints.format import (
     unpack_block,
     unpack_manifest,
 )
-from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord
-from fluvial.stream_apps.checkpoints.segments import (
-    SegmentStore,
-    Upload,
-    Uploads,
-    is_link,
-    pop_directory,
-    segment_topic,
-    write_keys,
-)
+from fluvial.stream_apps.checkpoints.index import KeyIndex, ReadTopic, RecordsByKey, StoredRecord, write_keys
+from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, segment_topic
+from fluvial.stream_apps.checkpoints.links import LINKS, link_key, read_linked_names, released_link_key
+from fluvial.stream_apps.checkpoints.list_writer import ListWriter
+from fluvial.stream_apps.checkpoints.registration import register_storage, require_same_storage
+from fluvial.stream_apps.checkpoints.removal import FileRemover
+from fluvial.stream_apps.checkpoints.segments import SegmentStore, Uploads, file_of, replace_segments, with_directory
 from fluvial.stream_apps.checkpoints.snapshots import RELEASED_CLOCKS, Immutable, blocks_of
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.table_lists import (
+    LISTS,
+    TABLE_PREFIX,
+    ListedTable,
+    find_table,
+    format_version,
+    list_tables_of,
+)
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.publisher import Delivery, ProducerRecord, Publisher
 from fluvial.transport.ranges import LARGE_FETCHES, ReadOptions, read_range
@@ -107,6 +113,11 @@ class StateId:
         """The prefix of its record keys."""
         return f"{self.topic}|{self.partition}|{self.generation}|"
 
+    @property
+    def is_seed(self) -> bool:
+        """Whether it is a state that `fluvial apply` has prepared. No topic has such a name."""
+        return "@" in self.topic
+
     def __str__(self) -> str:
         return f"{self.topic}[{self.partition}]"
 
@@ -138,6 +149,14 @@ class StoredManifest:
         """Return the numbers of its chunks by record key."""
         return {chunk_key(place, self.writer, n): n for n in self.manifest.chunks()}
 
+    def links(self, place: StateId) -> set[bytes]:
+        """Return the keys of its links. Manifests of 0.3 don't list theirs."""
+        return {link_key(place.prefix + self.writer, number) for number in self.manifest.values.get(LINKS, ())}
+
+    def list_records(self, place: StateId) -> set[bytes]:
+        """Return the keys of all records that its checkpoint consists of."""
+        return {self.key, *self.keys(place), *self.links(place)}
+
     def lacks_repairs_of(self, other: "StoredManifest") -> bool:
         """Return whether another writer has processed the same records, and has done the repairs that are due here."""
         own = self.manifest
@@ -160,8 +179,8 @@ class StoredCheckpoints:
     obsolete: set[bytes] = field(default_factory=set)
 
     def complete(self) -> list[StoredManifest]:
-        """Return the manifests whose chunks all exist, newest first. A rebuild sets the offset back, in a new revision."""
-        there = [m for m in self.manifests.values() if m.keys(self.place).keys() <= self.keys.keys()]
+        """Return the manifests whose records all exist, newest first. A rebuild sets the offset back, in a new revision."""
+        there = [m for m in self.manifests.values() if m.list_records(self.place) <= self.keys.keys()]
         there.reverse()  # repairs change the state without another record, so of equal offsets the later manifest counts
 
         def progress(stored: StoredManifest) -> tuple[int, int, bool]:
@@ -188,11 +207,11 @@ class StoredCheckpoints:
 
 @dataclass(frozen=True, slots=True)
 class LoadedCheckpoint:
-    """A loaded snapshot, the keys of all its records, and where its segments are from."""
+    """A loaded snapshot, the keys of all its records, and the offset of its manifest."""
 
     snapshot: dict[str, Any]
     keys: frozenset[bytes]
-    uploads: Mapping[Immutable, Upload]
+    manifest_offset: int
     manifest: Manifest
 
 
@@ -259,13 +278,14 @@ def read_snapshots(
     while any(left.values()):
         trying = {place: _Assembly(place, listed.pop(0)) for place, listed in left.items() if listed}
         _fill(read, at, found, list(trying.values()))
-        if segments is not None:
-            _add_segments(segments, at, [a for a in trying.values() if a.is_complete and a.error is None])
         for place, a in trying.items():
+            if segments is not None and a.is_complete and a.error is None:
+                _add_segments(segments, at[place], found[place], a)
             error = a.error or (None if a.is_complete else "chunks are missing")
             if error is None:
-                keys = {*a.listed.keys(place), a.listed.key, *(upload.link for upload in a.uploads.values())}
-                done[place] = LoadedCheckpoint(a.snapshot(), frozenset(keys), a.uploads, a.listed.manifest)
+                keys = {*a.listed.keys(place), a.listed.key, *a.links}
+                offset = found[place].keys[a.listed.key]
+                done[place] = LoadedCheckpoint(a.snapshot(), frozenset(keys), offset, a.listed.manifest)
                 left[place] = []
             else:
                 log.warning("%s: ignoring the checkpoint at offset %d: %s", place, a.listed.manifest.next_offset, error)
@@ -280,7 +300,7 @@ class _Assembly:
         self.listed = listed
         self.error: str | None = None
         self.arrays: dict[str, dict[str, Any]] = {}
-        self.uploads: dict[Immutable, Upload] = {}
+        self.links = listed.links(place)
         self._blocks: dict[int, tuple[StoredBlock, Any, bool]] = {}
         self._pieces: dict[int, bytes] = {}
         try:
@@ -318,6 +338,7 @@ class _Assembly:
 
     def snapshot(self) -> dict[str, Any]:
         values: dict[str, Any] = json.loads(json.dumps(self.listed.manifest.values))
+        values.pop(LINKS, None)
         for name, component in values["components"].items():
             component["arrays"] = self.arrays[name]
         return values
@@ -341,23 +362,19 @@ def _fill(
             target[0].take(target[1], record.value)
 
 
-def _add_segments(store: SegmentStore, at: Mapping[StateId, int], assemblies: list[_Assembly]) -> None:
-    """Replace the directories of snapshots by their segments, with one pass through each partition."""
-    for partition in sorted({at[assembly.place] for assembly in assemblies}):
-        parts = [
-            (assembly, arrays, name, upload)
-            for assembly in assemblies
-            if at[assembly.place] == partition
-            for arrays in assembly.arrays.values()
-            for name, upload in pop_directory(arrays, assembly.place.prefix + assembly.listed.writer).items()
-        ]
-        segments = store.download(partition, [upload for *_, upload in parts])
-        for assembly, arrays, name, upload in parts:
-            if upload.name in segments:
-                arrays[name] = segments[upload.name]
-                assembly.uploads[arrays[name]] = upload
-            else:
-                assembly.error = f"segment {upload.name} is missing or damaged"
+def _add_segments(store: SegmentStore, partition: int, stored: StoredCheckpoints, assembly: _Assembly) -> None:
+    """Replace the directories of a snapshot by segments. Forks get the same segment for the same file."""
+    segments: dict[str, Immutable] = {}
+    for arrays in assembly.arrays.values():
+        for name, file in store.pop_directory(arrays, partition).items():
+            if file.name not in segments:
+                segments[file.name] = store.keep(file)
+            arrays[name] = segments[file.name]
+    if LINKS not in assembly.listed.manifest.values:
+        owner = assembly.place.prefix + assembly.listed.writer
+        assembly.links = {released_link_key(owner, name) for name in segments}
+        if not assembly.links <= stored.keys.keys():
+            assembly.error = "links to its files are missing"
 
 
 def read_topic(kafka: KafkaSettings, topic: str, spans: Mapping[int, tuple[int, int | None]]) -> Iterator[StoredRecord]:
@@ -477,11 +494,15 @@ _KnownArrays = Mapping[tuple[str, str], list[_KnownBlock]]
 
 
 class _SentCheckpoint(NamedTuple):
-    """A checkpoint that Kafka has acknowledged. ``keys`` are those of its manifest, chunks and links."""
+    """A checkpoint that Kafka has acknowledged. ``keys`` are those of its manifest, chunks and links.
+
+    ``tables`` is its snapshot without the other components, and with files in place of segments.
+    """
 
     manifest_key: bytes
     packed_manifest: bytes
     keys: frozenset[bytes]
+    tables: Mapping[str, Any]
 
 
 @dataclass(slots=True)
@@ -506,6 +527,20 @@ class _WriterState:
     turn: int = 0
     unconfirmed: _SentCheckpoint | None = None
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    lists: ListWriter = field(default_factory=ListWriter)
+
+    def has_rival(self, place: StateId, records: RecordsByKey) -> bool:
+        """Return whether another writer has been active since the load, and this one has not fenced it."""
+        claim = records.get(claim_key(place))
+        if claim is not None and claim.value == self.writer.encode():
+            return False
+        prefix = place.prefix.encode()
+        return any(key.startswith(prefix) and record.offset > self.loaded_through for key, record in records.items())
+
+    def list_writers_ahead(self, stored: StoredCheckpoints) -> list[str]:
+        """Return the writers with checkpoints that cover more than those of this one."""
+        better_manifests = takewhile(lambda manifest: manifest.writer != self.writer, stored.complete())
+        return [other.writer for other in better_manifests if stored.keys[other.key] > self.loaded_through]
 
     def confirm(self, sent: _SentCheckpoint, stored: StoredCheckpoints, records: RecordsByKey) -> list[bytes] | None:
         """Compare a checkpoint with a later read of the topic. Return the keys to delete, or None if the writer is fenced."""
@@ -522,12 +557,8 @@ class _WriterState:
         needed_keys = own_keys | self.previous_keys
         self.previous_keys = sent.keys
         self.turn = 1 - self.turn
-        self.uploads.forget_unlinked(needed_keys)
-        writers_ahead = tuple(
-            f"{stored.place.prefix}{other.writer}|".encode()
-            for other in takewhile(lambda manifest: manifest.writer != self.writer, stored.complete())
-            if stored.keys[other.key] > self.loaded_through
-        )
+        self.uploads.forget_deleted(needed_keys)
+        writers_ahead = tuple(f"{stored.place.prefix}{writer}|".encode() for writer in self.list_writers_ahead(stored))
         unneeded_keys = [key for key in stored.keys if key not in needed_keys and not key.startswith(writers_ahead)]
         # Nothing reads a lower generation again, and its state may have ids that were erased since.
         return [*unneeded_keys, *sorted(stored.obsolete)]
@@ -546,6 +577,8 @@ class CheckpointStore:
         cpu_clock: Callable[[], float] = time.thread_time,
         *,
         read_segments: ReadTopic | None = None,
+        storage: FileStorage | None = None,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """``partitions`` is the topic's partition count; ``read`` replaces reading from Kafka, ``rng`` makes unique keys."""
         self.topic = topic
@@ -555,8 +588,14 @@ class CheckpointStore:
         self._cpu_clock = cpu_clock
         self._lines: dict[StateId, _WriterState] = {}
         self._index = KeyIndex(self._read)
+        self._clock = clock
+        self.storage = storage
+        connect = cache(partial(KafkaAdmin.connect, kafka))
+        find_end = None if read else partial(_find_end, connect, segment_topic(topic))
         read_segments = read_segments or read or partial(read_topic, kafka, segment_topic(topic))
-        self.segments = SegmentStore(topic, self._index, read_segments)
+        in_kafka = [KafkaFiles(topic, partition, read_segments, find_end) for partition in range(partitions)]
+        self.segments = SegmentStore(topic, self._index, in_kafka, storage)
+        self.remover = FileRemover(topic, self._index, in_kafka, storage, clock)
 
     async def write(
         self, publisher: Publisher, place: StateId, next_offset: int, snapshot: Mapping[str, Any]
@@ -581,29 +620,36 @@ class CheckpointStore:
         Raises:
             PublishError: not everything was acknowledged; the previous checkpoint stays.
             CheckpointError: the topic cannot be read.
+            StorageError: a file cannot be stored; the previous checkpoint stays.
         """
-        line = self._lines.setdefault(place, _WriterState(Uploads(self._at(place))))
+        line = self._lines.setdefault(place, self._new_line(place))
         uploads = line.uploads
         async with line.lock:
             line.unconfirmed = None
             if not line.writer:
                 await self._claim(publisher, place, line)
             uploads.sent_bytes = 0
-            owner = place.prefix + line.writer
-            components = await self.segments.store(publisher, uploads, owner, snapshot["components"])
+            uploads.owner = place.prefix + line.writer
+            if _has_segments(snapshot):
+                await self.register_storage(publisher)
+            components = await self.segments.store(publisher, uploads, snapshot["components"])
+            link_numbers = sorted(uploads.select_links(uploads.names))
             writing = _Writing(line, {"components": components}, self._cpu_clock)
             await self._chunks(publisher, place, line, writing)
             failpoints.hit("checkpoint.between-chunks-and-manifest")
             values = {k: v for k, v in snapshot.items() if k != "components"}
             parts = snapshot["components"].items()
             values["components"] = {n: {k: v for k, v in p.items() if k != "arrays"} for n, p in parts}
+            if link_numbers:
+                values[LINKS] = link_numbers
             manifest = Manifest(next_offset, values, writing.arrays)
             packed = pack_manifest(manifest)
             key = manifest_key(place, line.writer, line.turn)
             await write_keys(publisher, self.topic, self._at(place), [key], packed)
             chunks = [chunk_key(place, line.writer, number) for number in manifest.chunks()]
-            links = uploads.list_links(snapshot["components"])
-            line.unconfirmed = _SentCheckpoint(key, packed, frozenset({key, *chunks, *links}))
+            links = [link_key(uploads.owner, number) for number in link_numbers]
+            tables = {**values, "components": _select_tables(components)}
+            line.unconfirmed = _SentCheckpoint(key, packed, frozenset({key, *chunks, *links}), tables)
             line.known = writing.known
             failpoints.hit("checkpoint.between-manifest-and-clean-up")
             size = uploads.sent_bytes + writing.bytes + len(packed)
@@ -638,6 +684,11 @@ class CheckpointStore:
             CheckpointError: the topic cannot be read. The checkpoints stay unconfirmed.
         """
         lines = {place: self._lines[place] for place in places if place in self._lines}
+        fenced_places = await self._confirm(publisher, lines)
+        await self._write_lists(publisher, lines.values())
+        return fenced_places
+
+    async def _confirm(self, publisher: Publisher, lines: Mapping[StateId, _WriterState]) -> list[StateId]:
         sent = {place: line.unconfirmed for place, line in lines.items() if line.unconfirmed is not None}
         if not sent:
             return []
@@ -654,8 +705,11 @@ class CheckpointStore:
             if keys is None:
                 log.info("%s: another worker has written a checkpoint, so the next one is complete", place)
                 fenced_places.append(place)
-            else:
-                unneeded_keys |= dict.fromkeys(keys, at[place])
+                continue
+            unneeded_keys |= dict.fromkeys(keys, at[place])
+            if not lines[place].list_writers_ahead(stored[place]):
+                manifest_offset = stored[place].keys[checkpoint.manifest_key]
+                lines[place].lists.pending = self._list_tables(place, checkpoint.tables, manifest_offset)
         try:
             await self._clean_up(publisher, unneeded_keys, records)
         except (PublishError, CheckpointError) as e:
@@ -665,13 +719,90 @@ class CheckpointStore:
     async def _clean_up(
         self, publisher: Publisher, partition_by_key: Mapping[bytes, int], records: dict[int, RecordsByKey]
     ) -> None:
-        """Delete keys, and then the segments that have no link left."""
+        """Delete keys. The files of the links among them may be unused now."""
         tombstones = [ProducerRecord(key, None, partition=partition) for key, partition in partition_by_key.items()]
-        await (await publisher.publish_records(self.topic, tombstones))
-        if unlinked_partitions := {partition for key, partition in partition_by_key.items() if is_link(key)}:
-            records = records | await self._index.read(sorted(unlinked_partitions))
-        for partition, keys in records.items():
-            await self.segments.collect(publisher, partition, keys)
+        try:
+            await (await publisher.publish_records(self.topic, tombstones))
+        finally:
+            for key, partition in partition_by_key.items():
+                self.remover.add_candidates(partition, read_linked_names([records[partition][key]]))
+
+    def hurry_lists(self, place: StateId) -> None:
+        """Let the next `confirm` write the lists of a state's tables, however recent the last ones are."""
+        if place in self._lines:
+            self._lines[place].lists.hurry()
+
+    async def _write_lists(self, publisher: Publisher, lines: Iterable[_WriterState]) -> None:
+        try:
+            for line in lines:
+                if self.storage is not None and line.lists.pending:
+                    await self.register_storage(publisher)
+                    earlier_paths = await line.lists.write_if_due(self.storage, self._clock())
+                    self.remover.add_candidates(line.uploads.partition, earlier_paths)
+        except FluvialError as error:
+            log.warning("the lists of the tables' files stay behind their checkpoints for now: %s", error)
+
+    def _list_tables(self, place: StateId, snapshot: Mapping[str, Any], manifest_offset: int) -> list[ListedTable]:
+        if self.storage is None or place.is_seed:
+            return []
+        version = format_version(place.generation, self._partitions, manifest_offset)
+        return list_tables_of(snapshot, place.topic, place.partition, version)
+
+    def load_listed_table(self, name: str, partition: int, topic_id: str) -> ListedTable | None:
+        """Return a table's partition without a checkpoint. If it was restored, it may be of another ``topic_id``. Blocking.
+
+        Raises:
+            StorageError: the storage does not answer, or the list is damaged.
+        """
+        table = find_table(self.storage, name, partition, topic_id) if self.storage else None
+        return table.with_segments(self.segments.keep) if table else None
+
+    def drop_listed_table(self, name: str) -> None:
+        """Delete the lists of a table, so that its files are removed once no checkpoint has them. Blocking."""
+        if self.storage is None:
+            return
+        for folder in self.storage.list_folders(self.storage.table_folder(name, 0).rpartition("/")[0]):
+            for path in sorted(self.storage.list_sizes(f"{folder}/{LISTS}")):
+                self.storage.delete(path)
+
+    def check_storage(self) -> None:
+        """See `require_same_storage`."""
+        require_same_storage(self.storage, self._read)
+
+    async def register_storage(self, publisher: Publisher) -> None:
+        """See `register_storage`. Only the first call contacts a server."""
+        if self.storage is not None and not self.storage.was_marked:
+            token = f"{self._rng.getrandbits(64):016x}"
+            await register_storage(self.storage, self._read, publisher, self.topic, token)
+
+    def is_moving_files(self, place: StateId) -> bool:
+        """Return whether a state needs further checkpoints to move its files, even if it does not change."""
+        return place in self._lines and self._lines[place].uploads.is_moving
+
+    async def find_unlinked(self, places: Iterable[StateId]) -> list[StateId]:
+        """Return the states with files that will be removed, because another writer has replaced their checkpoints.
+
+        Raises:
+            CheckpointError: the topic cannot be read.
+        """
+        names = {place: self._lines[place].uploads.names for place in places if place in self._lines}
+        partitions = sorted({self._at(place) for place in names if names[place]})
+        if not partitions:
+            return []
+        records = await self._index.read(partitions)
+        unlinked_places = []
+        for place in filter(names.get, names):
+            by_key = records[self._at(place)]
+            line = self._lines[place]
+            if line.has_rival(place, by_key):  # a suspended process may have missed its deletions
+                by_key = await self._index.read_exactly(self._at(place))
+            if line.uploads.names is names[place] and not names[place] <= read_linked_names(by_key.values()):
+                unlinked_places.append(place)
+        return unlinked_places
+
+    async def remove_unused_files(self, publisher: Publisher, places: Iterable[StateId]) -> None:
+        """Sweep the partitions of the checkpoint topic that have these states; see `FileRemover.sweep`."""
+        await self.remover.sweep(publisher, sorted(set(map(self._at, places))))
 
     def load(self, places: Iterable[StateId]) -> dict[StateId, dict[str, Any]]:
         """Return the newest valid snapshot of each place that has one. Blocking: run it in a thread.
@@ -699,11 +830,16 @@ class CheckpointStore:
     ) -> dict[StateId, dict[str, Any] | None]:
         found, chosen = self._read_newest(at, found)
         for place in found:
-            loaded_through = max(found[place].keys.values(), default=-1)
-            line = self._lines[place] = _WriterState(Uploads(at[place]), loaded_through)
+            line = self._lines[place] = self._new_line(place)
+            line.loaded_through = max(found[place].keys.values(), default=-1)
+            self.remover.request_survey(at[place])
             if place in chosen:
                 line.previous_keys = chosen[place].keys
-                line.uploads.by_segment.update(chosen[place].uploads)
+                snapshot = chosen[place].snapshot
+                self.segments.note_loaded(line.uploads, snapshot["components"])
+                # Its writer may have ended before the lists, and an idle partition gets no further checkpoint.
+                tables = {**snapshot, "components": replace_segments(_select_tables(snapshot["components"]), file_of)}
+                line.lists.pending = self._list_tables(place, tables, chosen[place].manifest_offset)
         return {place: chosen[place].snapshot if place in chosen else None for place in found}
 
     def _read_newest(
@@ -738,8 +874,24 @@ class CheckpointStore:
         newest = {place: f.complete()[0].manifest for place, f in found.items() if f.complete()}
         return {place: (m.next_offset, m.ledger) for place, m in newest.items()}
 
+    def _new_line(self, place: StateId) -> _WriterState:
+        return _WriterState(Uploads(self._at(place), place.partition, claim_key(place)))
+
     def _at(self, place: StateId) -> int:
         return place.partition % self._partitions
+
+
+def _find_end(connect: Callable[[], KafkaAdmin], topic: str, partition: int) -> int:
+    return connect().end_offsets([(topic, partition)])[topic, partition]
+
+
+def _has_segments(snapshot: Mapping[str, Any]) -> bool:
+    components = snapshot["components"].values()
+    return any(isinstance(part, Immutable) for component in components for part in component["arrays"].values())
+
+
+def _select_tables(components: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: component for name, component in components.items() if name.startswith(TABLE_PREFIX)}
 
 
 def contested_error(place: StateId) -> CheckpointError:
@@ -778,7 +930,7 @@ class _Writing:
         size = 0
         for component, part in self._snapshot["components"].items():
             arrays = self.arrays[component] = {}
-            for name, array in part["arrays"].items():
+            for name, array in with_directory(part["arrays"]).items():
                 parts = blocks_of(array)
                 before = self._line.known.get((component, name), [])
                 known = list[_KnownBlock]()

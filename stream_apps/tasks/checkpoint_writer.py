@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from faust.types import TP
 
-from fluvial.errors import FluvialError
+from fluvial.errors import FluvialError, StorageError
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, NEWEST_MS, CheckpointStore, StateId, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
@@ -84,8 +84,7 @@ class CheckpointWriter:
         remaining = list(states)
         for _ in range(MAX_ATTEMPTS):
             try:
-                for state in remaining:
-                    await self.send(state)
+                await self._send_each(remaining)
             except FluvialError:
                 await self.confirm(remaining)  # or one failing partition would keep all others from their clean-up
                 raise
@@ -93,6 +92,33 @@ class CheckpointWriter:
             if not remaining:
                 return
         raise contested_error(self.id_of(remaining[0].tp))
+
+    async def _send_each(self, states: Iterable[PartitionState]) -> None:
+        storage_errors = []
+        for state in states:
+            try:
+                await self.send(state)
+            except StorageError as error:  # partitions without new files don't need the storage
+                storage_errors.append(error)
+        if storage_errors:
+            raise storage_errors[0]
+
+    async def tend_files(self) -> None:
+        """Keep the files that the partitions need, also idle ones, and remove unused files. A failure is only logged."""
+        states = {self.id_of(state.tp): state for state in self.states()}
+        has_files = (
+            any(state.stage.plan.erasing_steps for state in states.values()) or self.store.remover.has_candidates
+        )
+        if not has_files or not states or self.app.failure is not None:
+            return
+        try:
+            unlinked_states = [states[place] for place in await self.store.find_unlinked(states)]
+            for state in unlinked_states:
+                state.checkpointed = -1
+            await self.write_each(unlinked_states)
+            await self.store.remove_unused_files(await self.publisher(), states)
+        except FluvialError as error:
+            log.warning("unused files stay for now: %s", error)
 
     async def write(self, state: PartitionState) -> None:
         """Write the checkpoint of one partition; see `write_each`."""
@@ -118,7 +144,10 @@ class CheckpointWriter:
             return
         async with state.checkpointing:
             has_changed = state.stage.next_offset != state.checkpointed or state.has_new_repairs
-            if not has_changed and not state.stage.is_catching_up:
+            place = self.id_of(state.tp)
+            if state.is_revoked or not has_changed:
+                self.store.hurry_lists(place)
+            if not has_changed and not state.stage.is_catching_up and not self.store.is_moving_files(place):
                 return
             buffer, cost = await asyncio.to_thread(self._timed, state.stage.snapshot_buffer)
             async with state.lock:
@@ -138,9 +167,9 @@ class CheckpointWriter:
                 await asyncio.wait(covered)
             if self.app.failure is not None or state not in self.states():
                 return
-            place = self.id_of(state.tp)
             try:
                 if erasures != state.checkpointed_erasures:
+                    self.store.hurry_lists(place)
                     # The last two checkpoints are kept, and an idle partition would never replace the one with the id.
                     await self.store.write(await self.publisher(), place, covers, snapshot)
                 written = await self.store.send(await self.publisher(), place, covers, snapshot)

@@ -197,12 +197,19 @@ def cassandra(servers: Servers) -> "CassandraSettings":
 
 @pytest.fixture(scope="session")
 def cluster_settings(
-    kafka: "KafkaSettings", registry: "RegistrySettings", cassandra: "CassandraSettings"
+    kafka: "KafkaSettings",
+    registry: "RegistrySettings",
+    cassandra: "CassandraSettings",
+    tmp_path_factory: pytest.TempPathFactory,
 ) -> "Settings":
-    """Return settings for Kafka, the schema registry and Cassandra."""
-    from fluvial.settings import Settings
+    """Return settings for Kafka, the schema registry and Cassandra, with a directory for files like `fluvial up`."""
+    from fluvial.settings import Settings, StorageSettings
+    from fluvial.settings.loading import local_storage
 
-    return Settings(kafka=kafka, registry=registry, cassandra=cassandra)
+    # Processes that share the servers must share the storage too.
+    directory = os.environ.get("FLUVIAL_TEST_CLUSTER_DIR") or os.environ.get(SHARED) or tmp_path_factory.mktemp("files")
+    storage = StorageSettings(**local_storage(Path(directory)))
+    return Settings(kafka=kafka, registry=registry, cassandra=cassandra, storage=storage)
 
 
 @contextmanager

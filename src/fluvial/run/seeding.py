@@ -16,7 +16,8 @@ from fluvial.plan.plans import TopicPlan
 from fluvial.run.worker import topic_encoders
 from fluvial.settings import Settings
 from fluvial.storage.log.sources import ArchiveSource, archived_ranges
-from fluvial.stream_apps.checkpoints.store import NEWEST_MS, CheckpointStore, StateId, checkpoint_topic
+from fluvial.stream_apps.checkpoints.opening import open_checkpoints
+from fluvial.stream_apps.checkpoints.store import NEWEST_MS, StateId, checkpoint_topic
 from fluvial.stream_apps.encoding import encode_output
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
 from fluvial.stream_apps.operators.protocol import StageOutput
@@ -56,7 +57,7 @@ class Seeding:
         checkpoints = settings.kafka.topic(checkpoint_topic(settings.worker.group))
         self._partitions = partition_counts(settings.kafka, {topic, checkpoints, *rekeyed, *self._plan.output_topics})
         self._writers = topic_encoders({topic: self._plan}, rekeyed, catalog, registry)
-        self._store = CheckpointStore(settings.kafka, checkpoints, self._partitions[checkpoints])
+        self._store = open_checkpoints(settings)
         if self._plan.views:
             from fluvial.stream_apps.views.storage.segments import cache_segment  # loads DuckDB
 

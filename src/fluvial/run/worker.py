@@ -27,6 +27,7 @@ from fluvial.run.memory import reuse_batch_memory
 from fluvial.run.overtaken import run_without_overtaken
 from fluvial.run.repair import DeferredLog
 from fluvial.settings import Settings, load_settings, secrets_of
+from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints, open_checkpoints_for_writing
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders
 from fluvial.stream_apps.first_offsets import settle_first_offsets
@@ -45,6 +46,7 @@ from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker, WorkerServices
 from fluvial.transport.admin import KafkaAdmin, partition_counts
 from fluvial.transport.app import BatchApp
+from fluvial.transport.clients import Clients
 from fluvial.transport.deployment import DeploymentRecord, read_deployment
 from fluvial.transport.erased import NOTHING_ERASED, read_erased, read_skipped_by_views
 from fluvial.transport.gaps import AcceptedGaps
@@ -109,6 +111,8 @@ def building_worker(
     partitions = partition_counts(
         settings.kafka, {*plans, *rekeyed, settings.kafka.topic(checkpoint_topic(settings.worker.group))}
     )
+    has_files = any(plan.erasing_steps for plan in plans.values())
+    checkpoints = open_checkpoints_for_writing(settings) if has_files else open_checkpoints(settings)
     with ThreadPoolExecutor(1, "fluvial-warm-up") as pool:
         warming_up = pool.submit(warm_up, catalog, plans, settings.worker)
         retentions = required_retentions(catalog, settings.kafka, settings.worker.group)
@@ -141,8 +145,10 @@ def building_worker(
             guard=guard,
             check_stores=partial(_check_stores, settings, catalog, deployment),
             erased=erased,
+            grace_seconds=choose_grace_seconds(settings),
         )
-        yield Worker(settings.kafka, factory, writers, services, from_available, traces=traces)
+        clients = Clients(storage=checkpoints.storage)
+        yield Worker(settings.kafka, factory, writers, services, from_available, traces=traces, clients=clients)
         warming_up.result()
 
 

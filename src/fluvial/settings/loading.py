@@ -19,6 +19,8 @@ ENV_PREFIX = "FLUVIAL_"
 CLUSTER_FILE = "cluster.json"
 # Next to it: the value of worker.declarations from `fluvial up FILE`. Unlike the addresses, it outlives `fluvial down`.
 DECLARATIONS_FILE = "declarations.txt"
+# Next to it: the default of storage.url. It is not in the file, so that it follows a folder that is moved.
+STORAGE_FOLDER = "storage"
 # Variables of tools in this repository, not settings of a service.
 NOT_SETTINGS = {
     "FLUVIAL_CACHE_DIR",
@@ -43,6 +45,11 @@ def cluster_dir() -> Path:
         NotLocalError: FLUVIAL_CLUSTER_DIR is a URL.
     """
     return local_path(os.environ.get("FLUVIAL_CLUSTER_DIR", ".fluvial"), "FLUVIAL_CLUSTER_DIR")
+
+
+def local_storage(directory: Path) -> dict[str, str]:
+    """Return the section ``storage`` for the local cluster in a directory."""
+    return {"url": str(directory.absolute() / STORAGE_FOLDER)}
 
 
 def load_settings(
@@ -81,6 +88,9 @@ def load_settings(
     sources.append(("the environment", _nest(_environment_settings(environ))))
     sources.append(("the command line", _nest({k: v for k, v in (flags or {}).items() if v is not None})))
     settings = _validate(sources)
+    if local_settings.get("kafka", {}).get("brokers") == settings.kafka.brokers:
+        local_settings["storage"] = local_storage(cluster_file.parent)
+        settings = _validate(sources)
     local_node = local_settings.get("cassandra", {})
     is_local = all(local_node.get(name) == getattr(settings.cassandra, name) for name in ("contact_points", "port"))
     if local_node.get("bulk_load") and not is_local:

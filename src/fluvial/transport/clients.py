@@ -24,6 +24,8 @@ class Clients:
     is_simulated: bool = False
     #: The CPU seconds of all threads.
     process_clock: Callable[[], float] = time.process_time
+    #: The `FileStorage` of a worker; None if Kafka holds the files.
+    storage: Any = None
 
 
 DEFAULT_CLIENTS = Clients()

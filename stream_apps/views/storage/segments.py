@@ -106,7 +106,7 @@ class Segment(Immutable):
         self._cache.mark_stored(self._entry, file)
 
 
-def cache_segment(settings: WorkerSettings, file: StoredFile | bytes) -> Segment:
+def cache_segment(settings: WorkerSettings, file: StoredFile) -> Segment:
     """Return a segment of a checkpoint, in the workspace of this process."""
     workspace = open_workspace(settings.view_cache_dir, settings.view_memory_mb, settings.view_disk_mb)
-    return Segment(workspace, pa.py_buffer(file)) if isinstance(file, bytes) else Segment.of_file(workspace, file)
+    return Segment.of_file(workspace, file)

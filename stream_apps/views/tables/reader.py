@@ -24,6 +24,7 @@ from fluvial.formats.columnar.records import RecordColumns, before_offset
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.components import ComponentFollower, StoredComponent
+from fluvial.stream_apps.checkpoints.opening import open_storage
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic, read_topic
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
 from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
@@ -197,7 +198,9 @@ class TableReader:
 
     def _open_follower(self, partitions: int) -> ComponentFollower:
         settings = self._settings
-        store = CheckpointStore(settings.kafka, self._checkpoint_topic, partitions)
+        store = CheckpointStore(
+            settings.kafka, self._checkpoint_topic, partitions, storage=open_storage(settings, self._admin)
+        )
         store.segments.keep = partial(cache_segment, settings.worker)
         read = partial(read_topic, settings.kafka, self._checkpoint_topic)
         rebuild = self.deployment.rebuilds.get(self._step.name)

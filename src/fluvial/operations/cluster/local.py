@@ -47,6 +47,7 @@ from fluvial.operations.cluster.state import (
     write_state,
 )
 from fluvial.settings import CLUSTER_FILE, DECLARATIONS_FILE, Settings
+from fluvial.settings.loading import STORAGE_FOLDER, local_storage
 
 GRACE_SECONDS = 10.0
 
@@ -215,7 +216,7 @@ class LocalCluster:
         settings = self._state().settings
         if not settings:
             raise ClusterError(f"the cluster in {self.directory} is down", hint="`fluvial up` starts it")
-        return Settings.model_validate(dict(settings))
+        return Settings.model_validate({**settings, "storage": local_storage(self.directory)})
 
     def start(self, report: ReportProgress = no_report) -> None:
         """Start all servers that are not running, and return when all are ready.
@@ -248,7 +249,7 @@ class LocalCluster:
         except ClusterError:
             terminate(processes_in(self.state_file), GRACE_SECONDS)
         folders = [*self.directory.glob("kafka-[0-9]"), *self.directory.glob("cassandra-[0-9]")]
-        for folder in (*folders, *(self.directory / name for name in ("registry", "security", "logs"))):
+        for folder in (*folders, *(self.directory / name for name in ("registry", "security", "logs", STORAGE_FOLDER))):
             shutil.rmtree(folder, ignore_errors=True)
         self.state_file.unlink(missing_ok=True)
         (self.directory / DECLARATIONS_FILE).unlink(missing_ok=True)
@@ -374,7 +375,7 @@ class LocalCluster:
             security = Security(self.directory / "security")
             brokers = [f"{HOST}:{p['certificate']}" for p in ports.values() if "certificate" in p]
             tokens = TokenServer(ports["tokens"]["http"], security).url if brokers else ""
-            security.write_settings(settings, ",".join(brokers), tokens)
+            security.write_settings({**settings, "storage": local_storage(self.directory)}, ",".join(brokers), tokens)
             settings = security.settings(ADMIN, settings)
         with self._lock:
             self._save(replace(self._state(), settings=settings))

@@ -115,7 +115,7 @@ class Security:
                 "ssl_ca_location": ca, "ssl_server_name": CASSANDRA_NAME, "username": user, "password": password,
             },
         }  # fmt: skip
-        return {section: {**values, **added[section]} for section, values in servers.items()}
+        return {section: {**values, **added.get(section, {})} for section, values in servers.items()}
 
     def write_settings(self, servers: Sections, certificate_brokers: str, token_url: str) -> None:
         """Write the settings of each user, for fluvial and for Kafka's Java tools.

@@ -14,9 +14,7 @@ try:
     from obstore.exceptions import AlreadyExistsError, BaseError, NotFoundError
     from obstore.store import from_url
 except ImportError:
-    raise ArchiveError(
-        "archives in object stores need the package obstore", hint="install it with: pip install obstore"
-    ) from None
+    raise ArchiveError("object stores need the package obstore", hint="install it with: pip install obstore") from None
 
 READ_BYTES = 8 << 20
 # The time limit of a request includes its whole body, so it has to grow with the size of a file.

@@ -1,10 +1,11 @@
-"""Chooses the storage for the path or URL of an archive."""
+"""Chooses the storage for the path or URL of an archive, or of the files of tables."""
 
 from pathlib import Path
 
 from fluvial.paths import local_path, object_url
+from fluvial.storage.archive.directory import DirectoryClient
 from fluvial.storage.archive.local import LocalStorage
-from fluvial.storage.archive.objects import ObjectStorage
+from fluvial.storage.archive.objects import FileClient, ObjectClient, ObjectStorage
 from fluvial.storage.archive.storage import ArchiveStorage
 
 
@@ -18,11 +19,21 @@ def storage_at(location: str | Path | ArchiveStorage) -> ArchiveStorage:
     url = object_url(location)
     if not url:
         return LocalStorage(local_path(location)) if isinstance(location, str | Path) else location
+    return ObjectStorage(url, _open_client(url))
+
+
+def file_client_at(location: str) -> FileClient:
+    """Return the client of a directory or URL; otherwise like `storage_at`."""
+    url = object_url(location)
+    return _open_client(url) if url else DirectoryClient(local_path(location).absolute())
+
+
+def _open_client(url: str) -> ObjectClient:
     # The clients are imported on demand: httpx is slow to import, and obstore is optional.
     if url.startswith("hdfs:"):
         from fluvial.storage.archive.webhdfs import HdfsClient
 
-        return ObjectStorage(url, HdfsClient(url))
+        return HdfsClient(url)
     from fluvial.storage.archive.cloud import CloudClient
 
-    return ObjectStorage(url, CloudClient(url))
+    return CloudClient(url)

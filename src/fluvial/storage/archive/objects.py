@@ -43,8 +43,8 @@ class StoredObject:
     version: str
 
 
-class ObjectClient(Protocol):
-    """The operations of a store that archives need. Paths are relative to the archive's URL.
+class FileClient(Protocol):
+    """The operations of a store that the files of tables need. Paths are relative to its URL.
 
     All raise OSError if they fail, and FileNotFoundError if there is no such file. Folders without files may not exist.
     """
@@ -55,23 +55,27 @@ class ObjectClient(Protocol):
     def objects(self, path: str) -> Iterable[StoredObject]:
         """Find the files in a folder and its folders."""
 
-    def metadata(self, path: str) -> Mapping[str, str]:
-        """Return the metadata that a file was created with."""
-
     def chunks(self, path: str) -> Iterator[bytes]:
         """Read a file."""
-
-    def read(self, path: str, start: int, end: int) -> bytes:
-        """Read the bytes ``start`` to ``end`` (exclusive) of a file."""
 
     def create(self, path: str, data: IO[bytes], metadata: Mapping[str, str]) -> bool:
         """Create a file, which appears completely or not at all. Return False if it exists."""
 
-    def replace(self, path: str, data: IO[bytes], metadata: Mapping[str, str]) -> None:
-        """Create a file or replace it at once."""
-
     def delete(self, path: str) -> None:
         """Delete a file."""
+
+
+class ObjectClient(FileClient, Protocol):
+    """The further operations that archives need."""
+
+    def metadata(self, path: str) -> Mapping[str, str]:
+        """Return the metadata that a file was created with."""
+
+    def read(self, path: str, start: int, end: int) -> bytes:
+        """Read the bytes ``start`` to ``end`` (exclusive) of a file."""
+
+    def replace(self, path: str, data: IO[bytes], metadata: Mapping[str, str]) -> None:
+        """Create a file or replace it at once."""
 
     def remove_unfinished(self, path: str) -> None:
         """Remove what dead processes left in a partition's folder."""

@@ -8,6 +8,7 @@ import functools
 import getpass
 import json
 import os
+import re
 import ssl
 import time
 import uuid
@@ -138,7 +139,8 @@ class HdfsClient:
 
     def _upload(self, path: str, data: IO[bytes], metadata: Mapping[str, str]) -> str:
         """Upload a file under a hidden name in the partition's folder, and return its path."""
-        folder = "/".join(path.split("/")[:2])
+        partition_folder = re.match(r".*/partition=\d+(?=/)", path)
+        folder = partition_folder[0] if partition_folder else path.rpartition("/")[0]
 
         def upload() -> str:
             unfinished = f"{folder}/{UNFINISHED_PREFIX}{uuid.uuid4().hex}"

@@ -7,66 +7,10 @@ from functools import partial
 
 import pytest
 
-from fluvial.settings import KafkaSettings
-from fluvial.stream_apps.checkpoints.segments import SegmentInMemory, segment_topic
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
-
-HERE = StateId("readings", 0, 0)
-CHECKPOINTS = "checkpoints"
-SEGMENTS = segment_topic(CHECKPOINTS)
-
-
-class Kafka:
-    """Both topics, compacted at once but for their tombstones, and a publisher."""
-
-    def __init__(self):
-        self.topics = {CHECKPOINTS: {}, SEGMENTS: {}}
-        self.offset = 0
-        self.uploaded_pieces = 0
-        self.interruptions = {}
-
-    async def publish_records(self, topic, records):
-        for record in records:
-            if interrupt := self.interruptions.pop(self.offset, None):
-                await interrupt()
-            self.topics[topic][record.key] = StoredRecord(0, self.offset, record.key, record.value)
-            self.offset += 1
-            self.uploaded_pieces += topic == SEGMENTS and record.value is not None
-        return asyncio.gather()
-
-    def read(self, topic, spans):
-        first, _ = spans.get(0, (self.offset, None))
-        return (record for record in sorted(self.topics[topic].values()) if record.offset >= first)
-
-    def pieces(self):
-        return [record for record in self.topics[SEGMENTS].values() if record.value is not None]
-
-
-class Owner:
-    """A worker that has loaded the partition."""
-
-    def __init__(self, kafka, place=HERE):
-        self._kafka = kafka
-        self._place = place
-        self.store = CheckpointStore(
-            KafkaSettings(),
-            CHECKPOINTS,
-            1,
-            partial(kafka.read, CHECKPOINTS),
-            read_segments=partial(kafka.read, SEGMENTS),
-        )
-        snapshot = self.store.load([place]).get(place)
-        self.segments = snapshot["components"]["view"]["arrays"] if snapshot else {}
-
-    async def checkpoint(self, offset, names):
-        self.segments = {name: self.segments.get(name) or SegmentInMemory(name.encode()) for name in names}
-        await self.store.write(self._kafka, self._place, offset, {"components": {"view": {"arrays": self.segments}}})
-
-    def write(self, offset, names):
-        asyncio.run(self.checkpoint(offset, names))
-
-    def content(self):
-        return b"".join(segment.read() for segment in self.segments.values())
+from fluvial.errors import LostFileError
+from fluvial.stream_apps.checkpoints.segments import SegmentInMemory
+from fluvial.stream_apps.checkpoints.store import StateId
+from support.checkpoint_owners import CHECKPOINTS, HERE, SEGMENTS, Kafka, Owner
 
 
 @pytest.fixture
@@ -119,7 +63,7 @@ def test_states_that_are_handed_over_together_share_few_reads_of_the_topic(kafka
 def test_a_read_from_before_a_link_does_not_confirm_it(kafka):
     former = Owner(kafka)
     former.write(1, "a")
-    former = Owner(kafka)
+    former = Owner(kafka).cache_segments()
     former.write(2, "a")
     successor = Owner(kafka)
     for offset in (3, 4, 5):
@@ -142,7 +86,7 @@ def test_records_stay_small_with_large_and_with_many_segments(kafka):
 def test_former_owner_cannot_delete_what_its_successor_needs(kafka, interrupted, records):
     former = Owner(kafka)
     former.write(1, "ab")
-    successor = Owner(kafka)
+    successor = Owner(kafka).cache_segments()
     former.write(2, "x")
     writes = {"former": partial(former.checkpoint, 3, "y"), "successor": partial(successor.checkpoint, 9, "abc")}
     first = writes.pop(interrupted)
@@ -177,11 +121,12 @@ def test_damaged_segment_is_never_used(kafka, value):
     owner = Owner(kafka)
     owner.write(1, "a")
     owner.write(2, "ab")
-    older, newer = kafka.pieces()
+    _, newer = kafka.pieces()
     kafka.topics[SEGMENTS][newer.key] = newer._replace(value=value)
-    assert Owner(kafka).content() == b"a"
-    kafka.topics[SEGMENTS][older.key] = older._replace(value=value)
-    assert Owner(kafka).segments == {}
+    segments = Owner(kafka).segments
+    assert segments["a"].read() == b"a"
+    with pytest.raises(LostFileError, match=segments["b"].stored_file.name):
+        segments["b"].read()
 
 
 def test_new_generation_deletes_the_segments_of_the_old_one(kafka):
@@ -199,9 +144,9 @@ def test_checkpoints_of_a_topic_named_segment_are_not_taken_for_segments(kafka):
     assert Owner(kafka, place).content() == b"c"
 
 
-def test_ledgers_and_repeated_loads_read_no_segments(kafka):
+def test_ledgers_and_loads_read_no_segments(kafka):
     Owner(kafka).write(7, "ab")
     owner = Owner(kafka)
     del kafka.topics[SEGMENTS]
     assert owner.store.ledgers([HERE]) == {HERE: (7, {})}
-    assert owner.store.load([HERE])[HERE]["components"]["view"]["arrays"] == owner.segments
+    assert owner.store.load([HERE])[HERE]["components"]["view"]["arrays"].keys() == {"a", "b"}

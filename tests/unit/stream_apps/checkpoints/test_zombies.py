@@ -1,7 +1,7 @@
 """Several workers believe that they own a partition. Whatever the order of their records, no written checkpoint is lost.
 
 Each worker runs in a thread, and only one runs at a time. The seed decides which continues after each record that is written or
-read, when Kafka compacts, and which writes fail.
+read, when Kafka compacts, and which writes fail. Unused files are removed without a grace period.
 """
 
 import asyncio
@@ -16,8 +16,12 @@ import pytest
 
 from fluvial.errors import CheckpointError, PublishError
 from fluvial.settings import KafkaSettings
+from fluvial.stream_apps.checkpoints import segments
+from fluvial.stream_apps.checkpoints.links import read_linked_names
 from fluvial.stream_apps.checkpoints.segments import SegmentInMemory, segment_topic
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, StoredRecord
+from support.checkpoint_owners import Bucket
 
 HERE = StateId("readings", 0, 0)
 CHECKPOINTS = "checkpoints"
@@ -39,6 +43,9 @@ class Race:
         self.turns = [threading.Semaphore(0) for _ in range(WORKERS)]
         self.current_turn = None
         self.is_undisturbed = False
+        self.bucket = Bucket() if seed % 2 else None
+        if self.bucket:
+            self.bucket.before_request = self.disturb
 
     def run(self):
         with ThreadPoolExecutor(WORKERS) as pool:
@@ -104,15 +111,29 @@ class Race:
         """Return a new store, and the offset and arrays that it has loaded."""
         read_checkpoints, read_segments = (partial(self.read, topic) for topic in self.topics)
         store = CheckpointStore(
-            KafkaSettings(), CHECKPOINTS, 1, read_checkpoints, self.rng, read_segments=read_segments
+            KafkaSettings(),
+            CHECKPOINTS,
+            1,
+            read_checkpoints,
+            self.rng,
+            read_segments=read_segments,
+            storage=self.bucket and self.bucket.open(),
         )
+        store.remover.grace_seconds = 0
         least_offset = self.written_through
         snapshot = store.load([HERE]).get(HERE)
         offset = snapshot["offset"] if snapshot else 0
         assert offset >= least_offset
         arrays = snapshot["components"]["view"]["arrays"] if snapshot else state_at(0)
-        assert as_bytes(arrays) == as_bytes(state_at(offset))
-        return store, offset, arrays
+        if self.is_undisturbed:
+            assert as_bytes(arrays) == as_bytes(state_at(offset))
+        cached_arrays = state_at(offset)
+        for name, part in arrays.items():
+            if isinstance(part, Immutable):
+                cached_arrays[name].stored_file = part.stored_file
+            else:
+                assert part.tobytes() == cached_arrays[name].tobytes()
+        return store, offset, cached_arrays
 
     def check_recovery(self):
         was_undisturbed = self.is_undisturbed
@@ -130,6 +151,7 @@ class Race:
             with suppress(PublishError):
                 await store.write(self, HERE, offset, {"offset": offset, "components": {"view": {"arrays": arrays}}})
                 self.written_through = max(self.written_through, offset)
+                await store.remove_unused_files(self, [HERE])
             self.check_recovery()
 
 
@@ -144,7 +166,7 @@ def state_at(offset):
 
 
 def as_bytes(arrays):
-    return {name: part.read() if isinstance(part, SegmentInMemory) else part.tobytes() for name, part in arrays.items()}
+    return {name: part.read() if isinstance(part, Immutable) else part.tobytes() for name, part in arrays.items()}
 
 
 async def call_directly(function, *arguments):
@@ -154,15 +176,19 @@ async def call_directly(function, *arguments):
 @pytest.mark.parametrize("seeds", [range(8), pytest.param(range(8, 100), marks=pytest.mark.extended)], ids=str)
 def test_no_order_of_records_loses_a_checkpoint_or_leaves_garbage(seeds, monkeypatch):
     monkeypatch.setattr(asyncio, "to_thread", call_directly)
+    monkeypatch.setattr(segments, "MAX_SMALL_LINKS", 2)
     for seed in seeds:
         print(f"seed {seed}")
         race = Race(seed)
         race.run()
         asyncio.run(race.own_partition(3))
+        store, _, _ = race.recover()
+        asyncio.run(store.remove_unused_files(race, [HERE]))
         race.compact()
         assert sum(b"manifest" in record.key for record in race.topics[CHECKPOINTS]) == 2
-        links = {record.key.partition(b"@")[2] for record in race.topics[CHECKPOINTS] if b"@" in record.key}
-        assert {record.key.partition(b"|")[0] for record in race.topics[SEGMENTS]} == links
+        names = {record.key.decode().partition("|")[0] for record in race.topics[SEGMENTS]}
+        names |= {path for path in race.bucket.files if path.endswith(".parquet")} if race.bucket else set()
+        assert names == read_linked_names(race.topics[CHECKPOINTS])
 
 
 @pytest.mark.parametrize("moment", ["recovery", "first checkpoint"])
@@ -177,6 +203,7 @@ def test_checkpoint_is_replaced_and_compacted_away_while_a_successor_takes_over(
     def replace_checkpoint():
         for offset in (2, 3):
             write(former, offset, state_at(offset))
+        asyncio.run(former.remove_unused_files(race, [HERE]))
         race.compact()
 
     def read_and_interrupt(topic, spans):

@@ -1,0 +1,63 @@
+"""Links: records of the checkpoint topic that keep files from being removed.
+
+A link belongs to a writer, is written once, and names one file or many. So a new owner takes over thousands of files with a few
+records. A manifest lists its links, and is only complete while all of them exist.
+"""
+
+import zlib
+from collections.abc import Iterable
+from contextlib import suppress
+
+from fluvial.errors import CheckpointError
+from fluvial.stream_apps.checkpoints.format import unpack_manifest
+from fluvial.stream_apps.checkpoints.index import RecordsByKey, StoredRecord
+
+# The manifest value with the numbers of its links.
+LINKS = "links"
+# 0.3 has a link for each file, with the name in its key.
+_LINK = b"|@"
+_NUMBERED_LINK = b"|@#"
+
+
+def is_link(key: bytes) -> bool:
+    """Return whether a key of the checkpoint topic is that of a link."""
+    return _LINK in key
+
+
+def link_key(owner: str, number: int) -> bytes:
+    """Return the key of a link. ``owner`` begins all keys of its writer."""
+    return owner.encode() + _NUMBERED_LINK + str(number).encode()
+
+
+def released_link_key(owner: str, name: str) -> bytes:
+    """Return the key of a link that 0.3 has written."""
+    return owner.encode() + _LINK + name.encode()
+
+
+def pack_link(names: Iterable[str]) -> bytes:
+    """Return the value of a link."""
+    return zlib.compress("\n".join(sorted(names)).encode(), 1)
+
+
+def read_linked_names(records: Iterable[StoredRecord]) -> set[str]:
+    """Return the files that the links among some records name. The owner of a damaged link finds its files unlinked."""
+    names: set[str] = set()
+    for record in records:
+        if _NUMBERED_LINK in record.key:
+            with suppress(zlib.error):
+                names.update(zlib.decompress(record.value or b"").decode().split("\n"))
+        elif is_link(record.key):
+            names.add(record.key.partition(_LINK)[2].decode())
+    return names
+
+
+def list_proven_links(records: RecordsByKey) -> set[bytes]:
+    """Return the links whose writers have made sure that the files exist. Others may have come too late for them."""
+    keys = {key for key in records if is_link(key) and _NUMBERED_LINK not in key}
+    for key, record in records.items():
+        owner, _, kind = key.decode(errors="replace").rpartition("|")
+        if kind.startswith("manifest"):
+            with suppress(CheckpointError):
+                numbers = unpack_manifest(record.value or b"").values.get(LINKS, ())
+                keys.update(link_key(owner, number) for number in numbers)
+    return keys

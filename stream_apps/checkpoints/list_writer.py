@@ -1,0 +1,53 @@
+"""Decides when the lists of a partition's tables follow its checkpoints. Object stores charge for each request."""
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import inf
+
+from fluvial.stream_apps.checkpoints.storage import FileStorage
+from fluvial.stream_apps.checkpoints.table_lists import LISTS, ListedTable, choose_newest_list, write_list
+
+# Under traffic, a partition gets lists at this interval.
+LIST_SECONDS = 30.0
+
+
+@dataclass(slots=True)
+class ListWriter:
+    """``pending`` has the tables of the last confirmed or loaded checkpoint, until the storage has their lists."""
+
+    pending: Sequence[ListedTable] = ()
+    _written_at: float = -inf
+
+    def hurry(self) -> None:
+        """Let the next lists be written at once."""
+        self._written_at = -inf
+
+    async def write_if_due(self, storage: FileStorage, now: float) -> list[str]:
+        """Write the pending lists. Return the files of the earlier ones.
+
+        Raises:
+            StorageUnavailableError: they stay pending.
+        """
+        tables = self.pending
+        if not tables or now < self._written_at + LIST_SECONDS:
+            return []
+        paths = await asyncio.to_thread(_write_lists, storage, tables)
+        if self.pending is tables:
+            self.pending = ()
+            self._written_at = now
+        return paths
+
+
+def _write_lists(storage: FileStorage, tables: Sequence[ListedTable]) -> list[str]:
+    storage.require_marker()
+    paths: list[str] = []
+    for table in tables:
+        folder = storage.table_folder(table.name, table.partition)
+        if not all(file.name.startswith(f"{folder}/") for file in table.files.values()):
+            continue  # they are still moving there
+        earlier_paths = storage.list_sizes(f"{folder}/{LISTS}")
+        paths += earlier_paths
+        if choose_newest_list(earlier_paths)[1] < table.version:
+            write_list(storage, table)
+    return paths

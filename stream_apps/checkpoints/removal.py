@@ -1,0 +1,133 @@
+"""Removes the files that have no link and are in no table's list.
+
+Checkpoints never depend on a clock: no writer adopts such a file. But a statement may still read one, and a fenced owner may
+have to copy one that it has evicted. So a file must be unused for a *grace period* first. Longer readers hold a lease.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Sequence
+from math import inf
+
+from fluvial.stream_apps.checkpoints.index import KeyIndex, write_keys
+from fluvial.stream_apps.checkpoints.kafka_files import KafkaFiles, is_in_kafka, list_entered_names
+from fluvial.stream_apps.checkpoints.leases import has_expired, is_lease
+from fluvial.stream_apps.checkpoints.links import read_linked_names
+from fluvial.stream_apps.checkpoints.storage import FileStorage, locate_partition
+from fluvial.stream_apps.checkpoints.table_lists import select_listed
+from fluvial.transport.publisher import Publisher
+
+GRACE_SECONDS = 300.0
+# How often a worker looks for files that are due.
+SWEEP_SECONDS = 30.0
+# How often it lists the storage, for the files that crashed and former owners have left.
+SURVEY_SECONDS = 3_600.0
+
+
+class FileRemover:
+    """Any process may sweep any partition of the checkpoint topic."""
+
+    def __init__(
+        self,
+        topic: str,
+        index: KeyIndex,
+        in_kafka: Sequence[KafkaFiles],
+        storage: FileStorage | None,
+        clock: Callable[[], float],
+    ) -> None:
+        self.grace_seconds = GRACE_SECONDS
+        self._topic = topic
+        self._index = index
+        self._in_kafka = in_kafka
+        self._storage = storage
+        self._clock = clock
+        # By partition: the files that may be unused, and since when each sweep has found them so.
+        self._candidates = defaultdict[int, set[str]](set)
+        self._unused_since: dict[int, dict[str, float]] = {}
+        self._surveyed_at: dict[int, float] = {}
+
+    @property
+    def has_candidates(self) -> bool:
+        """Whether it knows files that may be unused."""
+        return any(self._candidates.values())
+
+    def add_candidates(self, partition: int, names: Iterable[str]) -> None:
+        """Let the next sweep examine some files."""
+        storage = self._storage
+        self._candidates[partition].update(
+            name for name in names if is_in_kafka(name) or (storage and storage.owns(name))
+        )
+
+    def request_survey(self, partition: int) -> None:
+        """Let the next sweep list the storage, because a former owner's candidates are unknown."""
+        self._surveyed_at.pop(partition, None)
+
+    async def purge(self, publisher: Publisher) -> list[str]:
+        """Remove all unused files without a grace period. Return those that a lease keeps."""
+        self._surveyed_at.clear()
+        return await self._sweep(publisher, range(len(self._in_kafka)), grace_seconds=0)
+
+    async def sweep(self, publisher: Publisher, partitions: Collection[int]) -> None:
+        """Remove the files whose grace period has ended.
+
+        Raises:
+            FluvialError: Kafka or the storage does not answer. The next sweep continues.
+        """
+        # Without sweeps, a file may have been used again unnoticed.
+        self._unused_since = {partition: self._unused_since.get(partition, {}) for partition in partitions}
+        await self._sweep(publisher, partitions, self.grace_seconds)
+
+    async def _sweep(self, publisher: Publisher, partitions: Collection[int], grace_seconds: float) -> list[str]:
+        # Files, then lists, then links: a link precedes its file, and a writer links a listed file before it reads the list.
+        await self._survey(partitions)
+        examined = {number: self._candidates[number] | self._in_kafka[number].surveyed_names for number in partitions}
+        listed_names = await self._select_listed(set().union(*examined.values()))
+        remaining_names = []
+        for partition, records in (await self._index.read(partitions)).items():
+            linked_names = read_linked_names(records.values())
+            names = (examined[partition] | list_entered_names(records)) - linked_names - listed_names
+            self._candidates[partition] -= examined[partition] & linked_names
+            due_names = self._select_due(partition, names, grace_seconds)
+            leases = [record for record in records.values() if is_lease(record.key)]
+            if all(map(has_expired, leases)):
+                await write_keys(publisher, self._topic, partition, [lease.key for lease in leases], None)
+                await self._delete(publisher, partition, due_names)
+            else:
+                remaining_names += due_names
+        return remaining_names
+
+    def _select_due(self, partition: int, unused_names: Iterable[str], grace_seconds: float) -> list[str]:
+        now = self._clock()
+        earlier_times = self._unused_since.get(partition, {})
+        times = self._unused_since[partition] = {name: earlier_times.get(name, now) for name in unused_names}
+        return sorted(name for name, since in times.items() if now - since >= grace_seconds)
+
+    async def _select_listed(self, names: set[str]) -> set[str]:
+        if self._storage is None or not names:
+            return set()
+        return await asyncio.to_thread(select_listed, self._storage, names)
+
+    async def _survey(self, partitions: Collection[int]) -> None:
+        storage = self._storage
+        now = self._clock()
+        due_partitions = [
+            number for number in partitions if now - self._surveyed_at.get(number, -inf) >= SURVEY_SECONDS
+        ]
+        if storage is None or not due_partitions:
+            return
+        if storage.was_marked:
+            await asyncio.to_thread(storage.require_marker)
+        table_folders = await asyncio.to_thread(storage.list_table_folders)
+        for folder in [*table_folders, *map(storage.state_folder, due_partitions)]:
+            partition = locate_partition(folder)[1] % len(self._in_kafka)
+            if partition in due_partitions:
+                self.add_candidates(partition, await asyncio.to_thread(storage.list_sizes, folder))
+        self._surveyed_at |= dict.fromkeys(due_partitions, now)
+
+    async def _delete(self, publisher: Publisher, partition: int, names: Sequence[str]) -> None:
+        await self._in_kafka[partition].delete(publisher, list(filter(is_in_kafka, names)))
+        # A list may have been written during the sweep, and the links of its checkpoint deleted.
+        for name in sorted(set(names) - await self._select_listed(set(names))):
+            if self._storage is not None and not is_in_kafka(name):
+                await asyncio.to_thread(self._storage.delete, name)
+            self._candidates[partition].discard(name)
