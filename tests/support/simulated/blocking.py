@@ -1,7 +1,8 @@
 """Run blocking code, such as a command, in a simulated process.
 
 The code runs in a greenlet. Wherever it would block, it gives way to the virtual loop, so services and faults go on meanwhile,
-and the process can be killed there. Blocking calls elsewhere, as in `asyncio.to_thread`, take no virtual time.
+and the process can be killed there. Blocking calls elsewhere, as in `asyncio.to_thread`, take no virtual time, except for
+`sleep_in_any_thread` under `run_in_thread`. Requests to Kafka must not: threads make them while they hold real locks.
 """
 
 import asyncio
@@ -13,9 +14,14 @@ from typing import Any
 import greenlet
 
 from fluvial.testing.kafka import SimulatedKafka
+from fluvial.testing.loop import VirtualLoop
 
 
 class _BlockingCall(greenlet.greenlet):
+    pass
+
+
+class _Thread(greenlet.greenlet):
     pass
 
 
@@ -48,15 +54,45 @@ def wait_for(coroutine: Coroutine[Any, Any, Any]) -> Any:
 
 
 def sleep(seconds: float) -> None:
-    """Replace `time.sleep`."""
+    """Let time pass in the main thread of a command."""
     if isinstance(greenlet.getcurrent(), _BlockingCall):
         wait_for(asyncio.sleep(seconds))
+
+
+def run_in_thread(loop: VirtualLoop, executor: Any, function: Callable[..., Any], *arguments: Any) -> asyncio.Future:
+    """Replace `run_in_executor`. Like a real thread, the function goes on if it is cancelled after its start."""
+    future = loop.create_future()
+    thread = _Thread(lambda: function(*arguments))
+    thread.gr_context = contextvars.copy_context()
+    loop.call_later(loop.executor_seconds(), lambda: future.cancelled() or _resume(thread, future))
+    return future
+
+
+def _resume(thread: _Thread, future: asyncio.Future) -> None:
+    try:
+        result = thread.switch()
+    except Exception as error:
+        if not future.cancelled():
+            future.set_exception(error)
+        return
+    if not thread.dead:
+        future.get_loop().call_later(result, _resume, thread, future)
+    elif not future.cancelled():
+        future.set_result(result)
+
+
+def sleep_in_any_thread(seconds: float) -> None:
+    """Replace `time.sleep`."""
+    if isinstance(thread := greenlet.getcurrent(), _Thread):
+        thread.parent.switch(seconds)
+    else:
+        sleep(seconds)
 
 
 class VirtualTime:
     """Replaces the module `time`."""
 
-    sleep = staticmethod(sleep)
+    sleep = staticmethod(sleep_in_any_thread)
     perf_counter = staticmethod(time.perf_counter)  # only for metrics
 
     def __init__(self, kafka: SimulatedKafka) -> None:

@@ -11,7 +11,7 @@ import pkgutil
 import time
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from types import ModuleType
@@ -39,6 +39,7 @@ from fluvial.settings import Settings
 from fluvial.sinks.app import Sink
 from fluvial.sinks.writer import CassandraWriter
 from fluvial.storage.cassandra import connect
+from fluvial.stream_apps.checkpoints.leases import hold_lease
 from fluvial.stream_apps.views.tables.reader import _run_to_end
 from fluvial.stream_apps.warm_up import warm_up
 from fluvial.stream_apps.worker import Worker
@@ -57,6 +58,7 @@ from fluvial.testing.simulation import (
     Service,
     Simulation,
 )
+from fluvial.transport.clients import Clients
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.gaps import MissingOffsetsError
 from fluvial.transport.publisher import Publisher
@@ -194,9 +196,8 @@ class SimulatedDeployment(Simulation):
     ) -> SimulatedPublisher:
         return SimulatedPublisher(self.kafka, current_process(), gapless=gapless)
 
-    @contextmanager
-    def _simulated_clients(self) -> Iterator[None]:
-        replacements = {
+    def _list_replacements(self) -> dict[Any, Any]:
+        return {
             AdminClient: partial(kafka_clients.SimulatedAdmin, self.brokers),
             Consumer: partial(kafka_clients.SimulatedConsumer, self.brokers),
             Producer: partial(kafka_clients.SimulatedProducer, self.brokers),
@@ -211,8 +212,13 @@ class SimulatedDeployment(Simulation):
             _run_to_end: blocking.wait_for,
             owns_process: lambda: False,
             warm_up: lambda *arguments: None,
+            hold_lease: lambda *arguments: nullcontext(),  # it needs a real thread
         }
+
+    @contextmanager
+    def _simulated_clients(self) -> Iterator[None]:
         clients = replace(self._clients(None), app=self._new_app, publisher=self._new_publisher)
+        replacements = self._list_replacements() | {Clients: partial(replace, clients)}
         with pytest.MonkeyPatch.context() as patch:
             for original, replacement in replacements.items():
                 for module, name in _find_references(original):

@@ -3,7 +3,11 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
+from unittest import mock
 
 from faust.types import TP
 
@@ -12,16 +16,34 @@ from fluvial.operations.rebuild.plan import plan_changes
 from fluvial.plan.graph import Catalog
 from fluvial.run.applying import Application
 from fluvial.sinks.tables import declared_target
+from fluvial.storage.archive.locations import file_client_at
+from fluvial.stream_apps.checkpoints import removal
+from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints
+from fluvial.stream_apps.checkpoints.snapshots import Immutable
+from fluvial.stream_apps.checkpoints.storage import MARKER
+from fluvial.stream_apps.checkpoints.store import StateId
+from fluvial.stream_apps.checkpoints.table_lists import LISTS, read_list
+from fluvial.stream_apps.views.workspace import Workspace, open_workspace
 from fluvial.testing.inputs import encode_rows
 from fluvial.testing.kafka import HEARTBEAT_SECONDS
-from fluvial.testing.loop import StuckError, Trace
+from fluvial.testing.loop import Process, StuckError, Trace, current_process
 from fluvial.testing.memory import Deployment
-from fluvial.testing.simulation import SINKS_GROUP, Message, Plan
+from fluvial.testing.simulation import PARTITIONS, SINKS_GROUP, Message, Plan
 from fluvial.transport.messages import PlainRecord
+from support.dataflows import shared_workspace
+from support.deployment import configured
+from support.simulated import blocking
 from support.simulated.deployments import SimulatedDeployment
+from support.simulated.object_store import SimulatedStore
 
 # How long anything may take once the faults have ended.
-PATIENCE_SECONDS = 120
+PATIENCE_SECONDS = 180
+STORAGE_URL = "/simulated"
+# With tiny thresholds, about a dozen files.
+CACHE_BYTES = 50_000
+# Shorter than a pause, so that zombies miss files.
+GRACE_SECONDS = 20.0
+SURVEY_SECONDS = 60.0
 
 
 class ViolationError(StuckError):
@@ -31,10 +53,34 @@ class ViolationError(StuckError):
 class SqlDeployment(SimulatedDeployment):
     """It has a table named orders. ``expired_records`` has what Kafka has deleted, by topic."""
 
-    def __init__(self, plan: Plan, catalog: Catalog, start_ms: int) -> None:
+    def __init__(self, plan: Plan, catalog: Catalog, start_ms: int, storage_url: str | None = STORAGE_URL) -> None:
         super().__init__(plan, catalog, "orders", Trace(keep=True), start_ms=start_ms)
         self.expired_records = defaultdict[str, list[PlainRecord]](list)
+        self.settings = configured(self.settings, storage={"url": storage_url})
+        self.store = SimulatedStore(self.loop, self.rng)
+        self.workspaces: dict[Process | None, Workspace] = {}
+        self.loop.run_in_executor = partial(blocking.run_in_thread, self.loop)
         self._result_topics = set(self.written)
+
+    def run(self) -> None:
+        with TemporaryDirectory() as self._cache_dir, mock.patch.object(removal, "SURVEY_SECONDS", SURVEY_SECONDS):
+            super().run()
+
+    def _list_replacements(self) -> dict[Any, Any]:
+        return super()._list_replacements() | {
+            file_client_at: lambda url: self.store,
+            choose_grace_seconds: lambda settings: GRACE_SECONDS,
+            open_workspace: self._open_workspace,
+        }
+
+    def _open_workspace(self, cache_dir: str, memory_mb: int, disk_mb: int) -> Workspace:
+        """Give each process an empty disk. They share DuckDB, which is slow to start and has no state."""
+        process = current_process()
+        if process not in self.workspaces:
+            workspace = self.workspaces[process] = Workspace(Path(self._cache_dir), memory_mb << 20, CACHE_BYTES)
+            workspace.run = shared_workspace().run
+            workspace.schema_of = shared_workspace().schema_of
+        return self.workspaces[process]
 
     def _encode(self, topic: str, row: dict[str, Any]) -> Message:
         schema = self.catalog.schema_of(topic)
@@ -78,12 +124,12 @@ class SqlDeployment(SimulatedDeployment):
             written = self.group(SINKS_GROUP).committed.get(tp, 0) if tp.topic in self._result_topics else end
             self.expired_records[tp.topic] += self.brokers.expire(*tp, min(end, written))
 
-    async def _wait_until_none(self, find_problems: Callable[[], Iterable[str]]) -> None:
+    async def _wait_until_none(self, find_problems: Callable[[], Iterable[str]], poll_seconds: float = 2) -> None:
         deadline = max(self.loop.time(), self.plan.duration) + PATIENCE_SECONDS
         while problems := list(find_problems()):
             if self.loop.time() > deadline or self._list_failures():
                 raise ViolationError("; ".join(problems))
-            await asyncio.sleep(2)
+            await asyncio.sleep(poll_seconds)
 
     async def _wait_for_checkpoints(self, absent_views: Collection[str]) -> dict[TP, int]:
         """Return the present end offsets of all topics, once the checkpoints of the other views cover them."""
@@ -103,6 +149,28 @@ class SqlDeployment(SimulatedDeployment):
                 covered = ledgers.get(tp, {}).get(view.name, {}).get("covered", 0)
                 if tp.topic in view.topics.values() and covered < end:
                     yield f"the checkpoint of {view.name} covers {covered} of {end} in {tp.topic}[{tp.partition}]"
+
+    def _find_wrong_files(self) -> Iterator[str]:
+        """Compare the store with what the newest checkpoints and lists name, without regard to links."""
+        checkpoints = open_checkpoints(self.settings)
+        storage = checkpoints.storage
+        places = [StateId(topic, partition, 0) for topic in self.deployment.plans for partition in range(PARTITIONS)]
+        needed_names = {
+            part.stored_file.name
+            for snapshot in checkpoints.load(places).values()
+            for component in snapshot["components"].values()
+            for part in component["arrays"].values()
+            if isinstance(part, Immutable)
+        }
+        needed_names.add(f"{storage.root}/{MARKER}")
+        for folder in storage.list_table_folders():
+            if table := read_list(storage, folder):
+                needed_names.update(file.name for file in table.files.values())
+                needed_names.update(name for name in self.store.files if f"{folder}/{LISTS}/{table.version}" in name)
+        if missing_names := needed_names - self.store.files.keys():
+            raise ViolationError(f"{len(missing_names)} needed files are missing, such as {min(missing_names)}")
+        if unused_names := self.store.files.keys() - needed_names:
+            yield f"{len(unused_names)} unused files are left, such as {min(unused_names)}"
 
     def _list_failures(self) -> list[str]:
         return [*self.unexpected_exits, *self.loop.crashes, *filter(None, [self.stuck])]
