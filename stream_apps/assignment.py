@@ -4,15 +4,17 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from faust.types import TP
 
-from fluvial.errors import CheckpointError
+from fluvial.errors import CheckpointError, StorageUnavailableError
 from fluvial.settings import KafkaSettings
 from fluvial.stream_apps.checkpoints.snapshots import Immutable, StoredFile
 from fluvial.stream_apps.checkpoints.store import StateId
 from fluvial.stream_apps.moved_sources import require_same_sources
+from fluvial.stream_apps.operators.protocol import ignore_progress
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.pipelines.operators.windows.in_stage import awaits_identity, identify_from
 from fluvial.stream_apps.stage_factory import StageFactory
@@ -25,6 +27,10 @@ from fluvial.transport.reading import LogReader
 
 log = logging.getLogger(__name__)
 _Snapshots = dict[StateId, dict[str, Any] | None]
+
+STORE_RETRY_SECONDS = 2.0
+# A worker that is told to stop lets a restore run for so long, and then gives it up with an error.
+SHORT_RESTORE_SECONDS = 5.0
 
 
 @dataclass(slots=True)
@@ -45,12 +51,16 @@ class Assignment:
     check_stores: Callable[[], None] | None
     # The loads of interrupted updates. Their threads go on, and the next update uses the segments that they download.
     _loads: list[asyncio.Future[_Snapshots]] = field(default_factory=list)
+    # These outlast an interrupted update too: converting the copies of 0.3 may take longer than any time limit.
+    _restores: dict[TP, asyncio.Task[None]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         self.checkpoints.store.segments.keep = self._keep_segment
 
     def keep_only(self, tps: frozenset[TP]) -> None:
         """Drop the partitions that are no longer assigned."""
+        for tp in self._restores.keys() - tps:
+            self._restores.pop(tp).cancel()
         for tp, state in list(self.states.items()):
             if tp not in tps or state.topic_id != self._topic_id(tp):
                 del self.states[tp]
@@ -58,6 +68,7 @@ class Assignment:
 
     async def update(self, tps: frozenset[TP]) -> None:
         """Restore the partitions that are new."""
+        await self._wait_for_restores()
         await self._drop_replaced_states()
         if any(plan.erasing_steps for plan in self.factory.plans.values()):
             await self.checkpoints.store.register_storage(await self.checkpoints.publisher())
@@ -67,7 +78,12 @@ class Assignment:
         while group := await self._load_next(groups) if new else None:
             lacks_checkpoints |= any(snapshot is None for snapshot in group.values())
             for place in list(group):
-                await self._restore(TP(place.topic, place.partition), group.pop(place))
+                tp = TP(place.topic, place.partition)
+                if self.factory.plans[tp.topic].tables:
+                    self._restores[tp] = asyncio.create_task(self._restore_despite_outages(tp, group.pop(place)))
+                    await self._wait_for_restores()
+                else:
+                    await self._restore(tp, group.pop(place))
         self._loads = [load for load in self._loads if not load.done()]
         if lacks_checkpoints and self.check_stores is not None:
             await asyncio.to_thread(self.check_stores)
@@ -104,17 +120,53 @@ class Assignment:
         self.app.is_restoring = True
         return cache_segment(self.factory.settings, file)
 
+    async def _wait_for_restores(self) -> None:
+        for tp, task in list(self._restores.items()):
+            self.app.is_restoring = True
+            await asyncio.wait([task])
+            if self._restores.get(tp) is task:
+                self._restores.pop(tp).result()
+
+    def _require_assigned(self, tp: TP, task: asyncio.Task[None] | None, began_at: float) -> None:
+        """End a restore that is of no use any more. Called in its thread."""
+        delays_stop = self.app.should_stop and self.checkpoints.clients.clock() - began_at > SHORT_RESTORE_SECONDS
+        if task is not None and (delays_stop or self._restores.get(tp) is not task):
+            raise CheckpointError("the worker stops before its views are restored", hint="the next start restores them")
+
+    async def _restore_despite_outages(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
+        while True:
+            try:
+                return await self._restore(tp, snapshot)
+            except StorageUnavailableError as error:
+                if self.app.should_stop:
+                    raise
+                log.warning("%s[%d] waits for the store: %s", *tp, error.message)
+                await asyncio.sleep(STORE_RETRY_SECONDS)
+
     async def _restore(self, tp: TP, snapshot: Mapping[str, Any] | None) -> None:
         stage = self.factory.new_stage(tp.topic, tp.partition)
         if snapshot is not None:
             self._check_identity(tp, snapshot)
+        stage.report_progress = partial(
+            self._require_assigned, tp, self._restores.get(tp), self.checkpoints.clients.clock()
+        )
+        tables = None
+        if stage.plan.tables:
+            # Only deployments with tables load DuckDB and Arrow.
+            from fluvial.stream_apps.views.tables.starting import TableStarter
+
+            tables = TableStarter(stage, snapshot, self.factory.settings, self.factory.table_logs)
+            snapshot = await asyncio.to_thread(tables.add_listed, self.checkpoints.store, self._shape_of(tp))
         if seed_names := stage.rebuilds.list_missing_seeds(snapshot):
             seed_ids = [StateId(name, tp.partition, self.factory.settings.generation) for name in seed_names]
             seeds = await asyncio.to_thread(self.checkpoints.store.load, seed_ids)
             snapshot = stage.rebuilds.with_seeds(snapshot, list(seeds.values()))
+        if tables is not None:
+            snapshot = await asyncio.to_thread(tables.add_first_states, snapshot)
         if snapshot is not None:
             for name in await asyncio.to_thread(stage.restore, snapshot):
                 log.info("%s[%d]: %s has no checkpoint and reads the log from its start", *tp, name)
+        stage.report_progress = ignore_progress
         is_stored = snapshot is None or snapshot.get("revision", 0) == self.factory.deployment.revision
         checkpointed = stage.next_offset if is_stored else -1
         self.states[tp] = PartitionState(
@@ -136,9 +188,12 @@ class Assignment:
             await self.checkpoints.write(state)
 
     def _check_identity(self, tp: TP, snapshot: Mapping[str, Any]) -> None:
-        now = TopicShape(self._topic_id(tp), self.factory.partitions[tp.topic])
+        now = self._shape_of(tp)
         before = TopicShape(snapshot.get("topic_id", ""), snapshot.get("partitions", now.partitions))
         require_same_shape(tp.topic, before, now, since=f"the checkpoint of its partition {tp.partition}")
+
+    def _shape_of(self, tp: TP) -> TopicShape:
+        return TopicShape(self._topic_id(tp), self.factory.partitions[tp.topic])
 
     def _topic_id(self, tp: TP) -> str:
         return self.app.topic_ids.get(tp.topic, "")

@@ -1,12 +1,13 @@
-"""Where pipelines begin that are added without `fluvial apply`, after Kafka has deleted records.
+"""Where pipelines and tables begin that are added without `fluvial apply`, after Kafka has deleted records.
 
 A step without a state needs the log from its first offset, which is 0 unless a rebuild or this module has recorded another.
-The record is written before the pipeline publishes anything. So a pipeline that has lost its state is never taken for a new one.
+The record is written before the step publishes or stores anything. So one that has lost its state is never taken for a new one.
 """
 
 import json
 from collections import defaultdict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
 
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import Settings
@@ -16,6 +17,52 @@ from fluvial.transport.deployment import DeploymentRecord, deployment_topic
 
 # By owner, topic and partition.
 FirstOffsets = Mapping[str, Mapping[str, Sequence[int]]]
+
+
+@dataclass(frozen=True, slots=True)
+class TableLogs:
+    """What a worker asks about the topic of a table without a state: a partition's first offset, and its schemas. Blocking."""
+
+    read_start: Callable[[str, int], int] = lambda topic, partition: 0
+    list_schema_ids: Callable[[str], tuple[int, ...] | None] = lambda topic: None
+
+
+def settle_table_offsets(
+    settings: Settings, plans: Mapping[str, TopicPlan], deployment: DeploymentRecord
+) -> FirstOffsets:
+    """Return the first offsets of the tables of some plans, after recording those of the new ones. Blocking.
+
+    Raises:
+        TransportError: Kafka does not answer, or does not accept the record.
+    """
+    first_offsets, unrecorded = read_table_offsets(settings, plans, deployment)
+    if unrecorded:
+        _open_control_topic(settings).write(unrecorded)
+    return first_offsets
+
+
+def read_table_offsets(
+    settings: Settings, plans: Mapping[str, TopicPlan], deployment: DeploymentRecord
+) -> tuple[FirstOffsets, dict[str, list[int]]]:
+    """Return what `settle_table_offsets` would return, and what it would record.
+
+    A table publishes nothing that would show that it has run. So it is also recorded if its log is whole.
+    """
+    topics = {step.name: topic for topic, plan in plans.items() for step in plan.tables}
+    if not topics:
+        return {}, {}
+    admin = KafkaAdmin.connect(settings.kafka)
+    shapes = admin.topic_shapes(set(topics.values()))
+    recorded = dict(_open_control_topic(settings).read_all())
+    first_offsets = {}
+    unrecorded = {}
+    for name, topic in topics.items():
+        key = f"first-offsets|{name}|{deployment.raised_by(name)}|{topic}|{shapes[topic].id}"
+        if key not in recorded:
+            log_starts = admin.first_offsets(partitions_of({topic: shapes[topic].partitions}))
+            recorded[key] = unrecorded[key] = [log_starts[place] for place in sorted(log_starts)]
+        first_offsets[name] = {topic: recorded[key]}
+    return first_offsets, unrecorded
 
 
 def settle_first_offsets(

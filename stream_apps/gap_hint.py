@@ -36,6 +36,11 @@ class GapAdvisor:
             f"compute the rows again: `fluvial apply --rebuild {tables}`, with --archive DIR if `fluvial archive` has the "
             "deleted events, or with --incomplete to do without them. Until then, the tables keep their rows"
         )
+        if all(self._has_stored_records(gap) for gap in gaps):
+            return (
+                f"1. compute the rows again from the stored tables: `fluvial apply --rebuild {tables}`. "
+                f"2. Or, with incomplete results, {self._describe_skipping(gaps)}"
+            )
         if not all(map(self.can_skip, gaps)):
             return f"these records are intermediate results, which --from-available cannot skip. Instead, {rebuild}"
         if not any(branch.records for gap in gaps for _, branch in self._find_branches(gap)):
@@ -45,8 +50,13 @@ class GapAdvisor:
             )
         return (
             f"1. {self._describe_skipping(gaps)}. 2. Or {rebuild}. "
-            "3. Keep records longer than a worker may be down, or a view left out: increase the topic's retention.ms"
+            "3. Keep records longer than a worker may be down, or a table left out: increase the topic's retention.ms"
         )
+
+    def _has_stored_records(self, gap: Gap) -> bool:
+        """Return whether only views lack the records, whose table has stored them."""
+        steps = [branch.step for _, branch in self._find_branches(gap)]
+        return bool(steps) and all(step.source is not None for step in steps)
 
     def _describe_skipping(self, gaps: Sequence[Gap]) -> str:
         options = " ".join(f"--from-available {gap.choice}" for gap in gaps)

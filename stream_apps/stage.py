@@ -173,6 +173,7 @@ class PartitionStage:
         """Continue at offset ``first``, ``lost`` offsets after `next_offset`, as the user has decided."""
         self.skipped += lost
         for branch in self.branches_before(first):
+            branch.head.skip(first - branch.next_offset)
             branch.skipped += first - branch.next_offset
             branch.next_offset = first
         self._end_repetitions()
@@ -401,8 +402,11 @@ class PartitionStage:
 
     def _share_sources(self) -> None:
         for branch in self.branches:
-            if (source := self._find_source(branch)) is not None and branch.head.can_share(source):
+            if (source := self._find_source(branch)) is None:
+                continue
+            if branch.head.can_share(source):
                 branch.head.share(source)
+            self.report_progress()  # the comparison may have read all rows
 
     def _find_source(self, reader: Branch) -> Operator | None:
         """Return the source that a branch does not share yet, if both get the same events from now on."""
@@ -469,6 +473,7 @@ class PartitionStage:
                 hint=APPLY_HINT,
             )
         operator.restore(stored["arrays"])
+        self.report_progress()
 
     def _refuse_moved_pipelines(self, components: Mapping[str, Any]) -> None:
         """Refuse a pipeline that has changed between reading this topic and reading copies: its rows have other offsets."""

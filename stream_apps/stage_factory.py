@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from fluvial.formats.avro.decoder import Decoder
 from fluvial.plan.plans import TopicPlan
 from fluvial.settings import WorkerSettings
-from fluvial.stream_apps.first_offsets import FirstOffsets
+from fluvial.stream_apps.first_offsets import FirstOffsets, TableLogs
 from fluvial.stream_apps.pipelines.operators.lookup.enrichment import NO_LOOKUPS, Lookups
 from fluvial.stream_apps.placement import Partitioning
 from fluvial.stream_apps.rebuilds import StageRebuilds
@@ -28,7 +28,7 @@ class StageFactory:
         key_fields: the field that is the record key, for the topics in which misplaced events are counted.
         erased_for_rebuilds: the records that rebuilds of pipelines ignore.
         skipped_by_views: the erased records that each view ignores.
-        first_offsets: where pipelines without a state or a rebuild start.
+        first_offsets: where pipelines and tables without a state or a rebuild start.
     """
 
     settings: WorkerSettings
@@ -41,6 +41,7 @@ class StageFactory:
     lookups: Lookups = field(default_factory=lambda: NO_LOOKUPS)
     skipped_by_views: Mapping[str, ErasedOffsets] = field(default_factory=dict)
     first_offsets: FirstOffsets = field(default_factory=dict)
+    table_logs: TableLogs = field(default_factory=TableLogs)
 
     def new_stage(self, topic: str, partition: int) -> PartitionStage:
         """Return a stage with an empty state."""

@@ -26,6 +26,9 @@ FORMAT = 2
 _MAGIC = b"FLCP"
 _HEAD = struct.Struct(">4sH16s")
 _DTYPES = {"<i8": 8, "<f8": 8, "|u1": 1}
+# A worker of 0.3 would drop stored tables, and continue views without their rows. It takes another format for damage, and starts
+# anew. But it stops at the checkpoint of another topic, whose name it prints.
+_TABLES_NOTICE = " with stored tables: upgrade this worker"
 _HINT = "no action needed: an older checkpoint or the log is used instead"
 
 
@@ -99,7 +102,10 @@ def pack_manifest(m: Manifest) -> bytes:
         name: {n: [a.dtype, a.shape, a.shuffled, [astuple(b) for b in a.blocks]] for n, a in arrays.items()}
         for name, arrays in m.arrays.items()
     }
-    text = json.dumps([m.next_offset, m.values, components], separators=(",", ":")).encode()
+    values = dict(m.values)
+    if "topic" in values and any(name.startswith("table:") for name in m.arrays):
+        values["topic"] += _TABLES_NOTICE
+    text = json.dumps([m.next_offset, values, components], separators=(",", ":")).encode()
     body = bytes(cramjam.zstd.compress(text, level=1))
     return _HEAD.pack(_MAGIC, FORMAT, hashlib.blake2b(body, digest_size=16).digest()) + body
 
@@ -122,6 +128,8 @@ def unpack_manifest(data: bytes) -> Manifest:
     if hashlib.blake2b(body, digest_size=16).digest() != mark:
         raise CheckpointError("a checkpoint's manifest is damaged: wrong digest", hint=_HINT)
     next_offset, values, components = json.loads(bytes(cramjam.zstd.decompress(body)))
+    if "topic" in values:
+        values["topic"] = values["topic"].removesuffix(_TABLES_NOTICE)
     arrays = {
         name: {
             n: StoredArray(dtype, tuple(shape), shuffled, tuple(StoredBlock(*b) for b in blocks))

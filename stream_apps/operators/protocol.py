@@ -227,6 +227,10 @@ class Operator(ABC):
         this operator in ``flow.rejections``: they become dead letters.
         """
 
+    def skip(self, offsets: int) -> None:
+        """Note that it never gets the next offsets: Kafka has deleted them, and the user has accepted that."""
+        return
+
     def split(self, flow: Flow) -> Iterator[Flow]:
         """Yield the parts in which this operator and its followers process a batch, if something must happen at an offset."""
         yield flow

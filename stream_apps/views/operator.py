@@ -36,7 +36,7 @@ from fluvial.stream_apps.views.storage.changes import Failure
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.batches import TableUpdate, apply_parts, open_table
 from fluvial.stream_apps.views.tables.operator import TableOperator
-from fluvial.stream_apps.views.tables.private_copies import convert_copy
+from fluvial.stream_apps.views.tables.private_copies import COPY, convert_copy
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.dead_letters import EXPRESSION_ERROR, ROW_TOO_LARGE, DeadLetter, report_left_out_row
@@ -122,6 +122,10 @@ class ViewOperator(Operator):
         self._shared_schedules.append(self._schedule)
         self.fork = None
         self.dataflow.table = source.table
+
+    def skip(self, offsets: int) -> None:
+        if self.fork is not None:
+            self.fork.history = self.fork.history.with_missing(offsets)
 
     def process(self, flow: Flow) -> None:
         """Collect the changes in a batch, and refresh at its marks.
@@ -399,6 +403,6 @@ class ViewOperator(Operator):
         if fork_arrays := part_of(SOURCE, arrays):
             fork.restore(fork_arrays)
         else:
-            convert_copy(part_of("input", arrays), self.view, fork, self._workspace)
+            convert_copy(part_of(COPY, arrays), fork, self._workspace)
         if "differs_from" in arrays:
             [self._differs_from] = arrays["differs_from"].tolist()

@@ -1,4 +1,4 @@
-"""Go on without the views and pipelines that retention has overtaken: Kafka has deleted records that they need."""
+"""Go on without the tables, views and pipelines that retention has overtaken: Kafka has deleted records that they need."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -7,6 +7,7 @@ from typing import TypeVar
 from fluvial.operations.rebuild.services import settings_without
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
 from fluvial.transport.gaps import MissingOffsetsError
 
 log = logging.getLogger(__name__)
@@ -24,14 +25,25 @@ async def run_without_overtaken(
         MissingOffsetsError: nothing can go on.
     """
     first_error = None
+    retried_tables: set[str] = set()
     while True:
         try:
             return await service(settings), first_error
         except MissingOffsetsError as error:
+            if tables := _find_recoverable_tables(settings, catalog, error) - retried_tables:
+                log.warning("Starting again, because views may have the deleted records: %s", error.message)
+                retried_tables |= tables
+                continue
             remaining = settings_without(settings, catalog, error.readers) if error.readers else None
-            if remaining is None:
+            if remaining is None or remaining.worker.pipelines == settings.worker.pipelines:
                 raise
             log.error("Continuing with only %s: %s", remaining.worker.pipelines, error)
             settings = remaining
             # A copy, because the traceback would keep the state of the stopped worker.
             first_error = first_error or MissingOffsetsError(error.gaps, error.hint or "", error.readers, error.problem)
+
+
+def _find_recoverable_tables(settings: Settings, catalog: Catalog, error: MissingOffsetsError) -> set[str]:
+    """Return the overtaken tables that have a view which is not overtaken. The next start takes their rows from its fork."""
+    views = [view for view in catalog.select_views(settings.worker.pipelines) if view.name not in error.readers]
+    return {name for view in views for name in view.tables if TABLE_PREFIX + name in error.readers}

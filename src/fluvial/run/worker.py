@@ -30,7 +30,7 @@ from fluvial.settings import Settings, load_settings, secrets_of
 from fluvial.stream_apps.checkpoints.opening import choose_grace_seconds, open_checkpoints, open_checkpoints_for_writing
 from fluvial.stream_apps.checkpoints.store import checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders
-from fluvial.stream_apps.first_offsets import settle_first_offsets
+from fluvial.stream_apps.first_offsets import TableLogs, settle_first_offsets, settle_table_offsets
 from fluvial.stream_apps.loading import load_catalog
 from fluvial.stream_apps.pipelines.lookups.loading import load_started_lookups
 from fluvial.stream_apps.pipelines.operators.alerts.corrections.evaluation import AlertHistory
@@ -133,7 +133,11 @@ def building_worker(
             deployment = record_raised_generation(settings, catalog, registry, deployment)
         require_deployed(settings, catalog, deployment)
         factory = _new_factory(settings, catalog, registry, plans, partitions, deployment)
-        factory = replace(factory, first_offsets=first_offsets)
+        factory = replace(
+            factory,
+            first_offsets={**first_offsets, **settle_table_offsets(settings, plans, deployment)},
+            table_logs=TableLogs(partial(_read_log_start, settings), registry.list_schema_ids),
+        )
         pipeline_tasks = partial(
             PipelineTasks,
             repair_log=DeferredLog(settings, catalog),
@@ -174,6 +178,10 @@ def _new_factory(
         skipped_by_views=read_skipped_by_views(settings.kafka, plans, view_generations(plans.values(), deployment)),
         lookups=load_started_lookups(settings, registry, catalog.select(settings.worker.pipelines), deployment),
     )
+
+
+def _read_log_start(settings: Settings, topic: str, partition: int) -> int:
+    return KafkaAdmin.connect(settings.kafka).first_offsets([(topic, partition)])[topic, partition]
 
 
 def _new_guard(settings: Settings, topics: set[str]) -> TopicGuard:

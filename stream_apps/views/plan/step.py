@@ -25,16 +25,21 @@ def describe_view(view: PlannedView) -> dict[str, str]:
     for name, table in view.tables.items():
         fields = view.fields_of(name)
         parts |= {f"input {name}.{column.name}": column.type for column in table.columns if column.name in fields}
-        options = {
-            "key": table.key,
-            "time": table.time,
-            "identity": ", ".join(table.identity_columns),
-            "primary key": ", ".join(table.primary_key),
-            "version": "the database's log" if table.has_change_data else ", ".join(table.version),
-            "deleted": table.deleted,
-        }
-        parts |= {f"{option} of {name}": value for option, value in options.items() if value}
+        parts |= describe_options(table)
     return parts
+
+
+def describe_options(table: SqlTable) -> dict[str, str]:
+    """Return the parts of a view's description that say how a table is declared."""
+    options = {
+        "key": table.key,
+        "time": table.time,
+        "identity": ", ".join(table.identity_columns),
+        "primary key": ", ".join(table.primary_key),
+        "version": "the database's log" if table.has_change_data else ", ".join(table.version),
+        "deleted": table.deleted,
+    }
+    return {f"{option} of {table.name}": value for option, value in options.items() if value}
 
 
 @dataclass(frozen=True)

@@ -42,7 +42,7 @@ def table_schema(table: SqlTable) -> dict[str, Any]:
     Raises:
         PipelineError: a table cannot have the type of a column.
     """
-    time = _event_time(table)
+    time = find_event_time(table)
     fields = [_as_field(table, column) for column in (*table.columns, *origin_columns(table))]
     if time is not None:
         fields.append({"name": MICROS, "type": "int", "default": 0, "doc": f"The microseconds after {time}: 0 to 999."})
@@ -66,7 +66,7 @@ def origin_columns(table: SqlTable) -> tuple[SqlColumn, ...]:
 
 def table_topic(table: SqlTable) -> Topic:
     """Return a table as producers and pipelines see it. It has a key if the record key is one text or integer."""
-    time = _event_time(table)
+    time = find_event_time(table)
     identity = tuple(part for part in table.identity if part != time)
     has_time = time in table.identity
     keys = [
@@ -95,8 +95,11 @@ def _as_column(spec: ColumnSpec) -> SqlColumn:
     return SqlColumn(spec.name, _SQL_TYPES[spec.item.kind] + brackets, is_nullable)
 
 
-def _event_time(table: SqlTable) -> str | None:
-    """The times of a changing table are plain values: a deletion has none, and they may be in the future."""
+def find_event_time(table: SqlTable) -> str | None:
+    """Return the column that is the event time of the table's topic.
+
+    The times of a changing table are plain values: a deletion has none, and they may be in the future.
+    """
     times = (column.name for column in table.columns if column.name == table.time and column.type in TIMESTAMPS)
     return None if table.primary_key else next(times, None)
 
@@ -119,7 +122,7 @@ def _parse_type(column: SqlColumn) -> SqlType:
 
 def _as_field(table: SqlTable, column: SqlColumn) -> dict[str, Any]:
     avro_type = _parse_type(column).as_avro(f"{NAMESPACE}.{table.name}.{column.name}_type")
-    if column.name == _event_time(table):
+    if column.name == find_event_time(table):
         avro_type["logicalType"] = avro_type["logicalType"].replace("micros", "millis")
     # A deletion has only the primary key, and a truncation not even that.
     is_optional = column.name not in table.primary_key if table.primary_key else column.is_nullable

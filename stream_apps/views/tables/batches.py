@@ -10,6 +10,7 @@ from fluvial.formats.columnar.records import I64, RecordColumns
 from fluvial.stream_apps.operators.protocol import Flow
 from fluvial.stream_apps.views.declare.definitions import SqlTable
 from fluvial.stream_apps.views.marks import ErasureMark
+from fluvial.stream_apps.views.plan.table_schemas import find_event_time
 from fluvial.stream_apps.views.schedule import BatchPart
 from fluvial.stream_apps.views.tables.changing import ChangingTable
 from fluvial.stream_apps.views.tables.decoding import events_to_arrow
@@ -69,11 +70,8 @@ def _apply_events(table: StoredTable, flow: Flow, rows: I64) -> pa.Table:
     record_rows = rows if len(flow.batch) == len(flow.records) else flow.records.offset.searchsorted(offsets)
     declared = table.declared
     timestamps = flow.records.timestamp[record_rows]
-    times = (
-        flow.batch.events.longs(declared.time).values[rows]
-        if declared.time and not declared.primary_key
-        else timestamps
-    )
+    event_time = find_event_time(declared)
+    times = timestamps if event_time is None else flow.batch.events.longs(event_time).values[rows]
     period = Period(
         columns=tuple(sorted(column.name for column in declared.columns)),
         schema_ids=tuple(sorted(_list_schema_ids(flow.records, record_rows))),

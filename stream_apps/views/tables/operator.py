@@ -47,6 +47,9 @@ class TableOperator(Operator):
                 f"cannot store table {table.name} in {place}: {error.message}", hint=error.hint
             ) from None
 
+    def skip(self, offsets: int) -> None:
+        self.table.history = self.table.history.with_missing(offsets)
+
     def state(self, buffer: SnapshotBuffer) -> State:
         """Return the state. Its files never change, so they are not copied."""
         return self.table.state()

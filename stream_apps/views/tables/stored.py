@@ -9,7 +9,9 @@ from typing import Self
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 
+from fluvial.errors import CheckpointError
 from fluvial.formats.columnar.records import I64, Mask
 from fluvial.stream_apps.checkpoints.snapshots import State, part_of, with_prefix
 from fluvial.stream_apps.operators.protocol import Arrays
@@ -18,6 +20,7 @@ from fluvial.stream_apps.views.plan.nodes import ID, POSITION, SCOPE, SIGN
 from fluvial.stream_apps.views.storage.store import Store
 from fluvial.stream_apps.views.tables.history import TableHistory
 from fluvial.stream_apps.views.tables.key_placement import ANY_KEY, FIRST_DIVISOR, include_keys
+from fluvial.stream_apps.views.tables.widening import TYPE_REMEDY, find_type_conflicts
 from fluvial.stream_apps.views.workspace import Workspace
 
 KEY_TYPES = {SCOPE: "BIGINT", POSITION: "BIGINT", ID: "BIGINT", SIGN: "TINYINT"}
@@ -107,12 +110,21 @@ class StoredTable(ABC):
             state |= with_prefix(name, store.state())
         return state
 
-    def restore(self, arrays: Arrays) -> None:
-        """Take over what `state` has returned, also with other columns. Those that are no longer declared keep their values."""
-        history = TableHistory.from_json(json.loads(arrays[HISTORY].tobytes()))
+    def reset(self, history: TableHistory) -> None:
+        """Drop all rows, and prepare for those of a history.
+
+        Raises:
+            CheckpointError: their values cannot have the declared types.
+        """
+        for conflict in find_type_conflicts(self.declared, history):
+            raise CheckpointError(conflict, hint=f"use the current declarations, or declare {TYPE_REMEDY}")
         declared_types = {column.name: column.type for column in self.declared.columns}
         self.history = replace(history, types={**history.types, **declared_types})
         self.stores = self._open_stores()
+
+    def restore(self, arrays: Arrays) -> None:
+        """Take over what `state` has returned, also with other columns. Those that are no longer declared keep their values."""
+        self.reset(TableHistory.from_json(json.loads(arrays[HISTORY].tobytes())))
         self.key_divisor = int(arrays.get(f"{KEY_DIVISOR}.{self.declared.key}", [ANY_KEY])[0])
         for name, store in self.stores.items():
             store.restore(part_of(name, arrays))
@@ -128,5 +140,9 @@ def match_names(rows: pa.Table, schema: pa.Schema) -> pa.Table:
 
 
 def _widen(values: pa.ChunkedArray, target: pa.DataType) -> pa.ChunkedArray:
-    # Like Avro, it rounds a large integer that becomes a double.
-    return values if values.type == target else values.cast(target, safe=not pa.types.is_floating(target))
+    if values.type == target:
+        return values
+    if values.null_count == len(values):  # a column without values may get any type
+        return pa.chunked_array([pa.nulls(len(values), target)])
+    # Like Avro, it rounds a large integer that becomes a double. `can_widen` has excluded all other losses.
+    return values.cast(options=pc.CastOptions(target, allow_float_truncate=True))

@@ -318,6 +318,9 @@ class SimulatedRegistry:
             self._versions.append((subject, dict(schema)))
         return self.schema_id(subject, schema)
 
+    def list_schema_ids(self, topic):
+        return tuple(number for number, (subject, _) in enumerate(self._versions, 1) if subject == f"{topic}-value")
+
     def compatibility(self, subject):
         return COMPATIBILITY
 

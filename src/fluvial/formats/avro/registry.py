@@ -235,6 +235,17 @@ class Registry:
             raise self._unavailable(what, e) from e
         return self.by_id(latest.schema_id), bool(is_compatible)
 
+    def list_schema_ids(self, topic: str) -> tuple[int, ...] | None:
+        """Return the sorted ids of all versions of a topic's values; None if the registry does not tell."""
+        subject = f"{topic}-value"
+        what = f"subject {subject}"
+        try:
+            versions = self._request(what, self._client.get_versions, subject)
+            schemas = [self._request(what, self._client.get_version, subject, version) for version in versions]
+        except (SchemaRegistryError, RegistryUnavailableError):
+            return None
+        return tuple(sorted({schema.schema_id for schema in schemas}))
+
     def compatibility(self, subject: str) -> str | None:
         """Return the compatibility of the subject itself, None if it uses the registry's default.
 

@@ -14,6 +14,7 @@ from fluvial.stream_apps.pipelines.plan.planned import PlannedPipeline, PlannedR
 from fluvial.stream_apps.pipelines.rebuild.steps import plan_steps, with_dependents
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.planned import PlannedView
+from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.transport.admin import KafkaAdmin
 from fluvial.transport.deployment import APPLY_HINT, DeploymentRecord, Rebuild, deployment_topic, read_deployment
 from fluvial.transport.reading import LogReader
@@ -75,10 +76,16 @@ def deployed_settings(settings: Settings, catalog: Catalog, deployment: Deployme
 
 
 def settings_without(settings: Settings, catalog: Catalog, owners: Collection[str]) -> Settings | None:
-    """Return settings without some views, pipelines or rekeyed topics, and what these feed; None if nothing remains."""
-    steps = plan_steps(catalog.select(settings.worker.pipelines))
+    """Return settings without some owners of steps, and what these feed; None if nothing remains.
+
+    A table stays when its views go, so that they can be computed from it later.
+    """
+    selection = settings.worker.pipelines
+    steps = plan_steps(catalog.select(selection))
+    tables = [table.name for table in catalog.select_tables(selection) if TableStep(table).name not in owners]
     excluded = {*owners, *(step.name for step in steps.values() if not set(owners).isdisjoint(step.upstream))}
-    names = [one.name for one in catalog.select_results(settings.worker.pipelines) if one.name not in excluded]
+    excluded |= {view.name for view in catalog.select_views(selection) if view.tables.keys() - set(tables)}
+    names = [one.name for one in catalog.select_results(selection) if one.name not in excluded] + tables
     worker = settings.worker.model_copy(update={"pipelines": ",".join(names)})
     return settings.model_copy(update={"worker": worker}) if names else None
 

@@ -5,7 +5,10 @@ from typing import get_args
 
 import pytest
 
+from fluvial.settings import WorkerSettings
+from fluvial.stream_apps.first_offsets import TableLogs
 from fluvial.stream_apps.views.plan import nodes
+from fluvial.stream_apps.views.tables.starting import TableStarter
 from support.dataflows import use_tiny_thresholds
 from support.record_views import list_contents
 from support.view_recordings import (
@@ -96,6 +99,39 @@ def test_own_marks_and_shuffles_lead_to_the_rows_of_the_release(recording):
                     worker.append(record)
             worker.write_marks()
         assert sorted(worker.rows.values()) == sorted(recording["rows"].values())
+
+
+def start_tables(worker, snapshots, log_starts):
+    logs = TableLogs(lambda *place: log_starts[place])
+    for place, stage in worker.stages.items():
+        snapshot = snapshots[place]
+        stage.restore(TableStarter(stage, snapshot, WorkerSettings(), logs).add_first_states(snapshot))
+        assert stage.next_offset >= log_starts[place]
+
+
+@pytest.mark.parametrize("recording", CASES)
+@pytest.mark.parametrize("log", ["deleted", "shortened", "deleted after the upgrade"])
+def test_a_copy_becomes_the_table_if_its_records_are_gone(recording, log, monkeypatch):
+    use_tiny_thresholds(monkeypatch)
+    moment = recording["moments"][0]
+    snapshots = load_snapshots(moment)
+    ends = {place: snapshot["components"]["v"]["next_offset"] for place, snapshot in snapshots.items()}
+    worker = ViewWorker(recording["sql"], recording["schemas"])
+    start_tables(worker, snapshots, ends if log == "deleted" else {place: end // 2 for place, end in ends.items()})
+    if log == "deleted after the upgrade":
+        snapshots = {place: stage.state() for place, stage in worker.stages.items()}
+        worker = ViewWorker(recording["sql"], recording["schemas"])
+        start_tables(worker, snapshots, ends)
+    worker.rows = dict(moment["rows"])
+    for place, stage in worker.stages.items():
+        if stage.plan.tables:
+            append_recorded(worker, recording["logs"][place])
+            expected = recording["published"][place][moment["published_counts"][place] :]
+            assert group_by_topic(worker.process(place), stage.plan) == group_by_topic(expected, stage.plan), place
+            table, view = (branch.head for branch in stage.branches)
+            assert not table.table.history.missing_records
+            # The erasure names this column, and 0.3 has ignored it in a view that does not read it.
+            assert view.shares or "meter" not in worker.view.fields_of(table.table.declared.name)
 
 
 @pytest.mark.extended
