@@ -102,6 +102,7 @@ class CopiedRows:
         next_offset = FIRST_RENUMBERED_OFFSET
         for rows in parts:
             if self.table.primary_key:
+                table.note_keys(rows)
                 table.store.write(match_names(rows, table.store.schema))
                 continue
             offsets = offset_of_event(numbers_of(rows, ID)) if self.has_ids else next_offset + np.arange(len(rows))

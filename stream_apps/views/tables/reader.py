@@ -25,7 +25,8 @@ from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
 from fluvial.stream_apps.checkpoints.components import ComponentFollower, StoredComponent
 from fluvial.stream_apps.checkpoints.opening import open_storage
-from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic, read_topic
+from fluvial.stream_apps.checkpoints.store import CheckpointStore, StateId, checkpoint_topic, read_topic
+from fluvial.stream_apps.first_offsets import FirstOffsets, read_table_offsets
 from fluvial.stream_apps.operators.protocol import Flow, StageOutput, ignore_progress
 from fluvial.stream_apps.rebuilds import StageRebuilds, seed_name
 from fluvial.stream_apps.tasks.topic_guard import require_same_shape
@@ -35,6 +36,7 @@ from fluvial.stream_apps.views.schedule import cut_batch
 from fluvial.stream_apps.views.storage.segments import cache_segment
 from fluvial.stream_apps.views.tables.batches import apply_parts, open_table
 from fluvial.stream_apps.views.tables.completeness import TableLacks, find_lacks
+from fluvial.stream_apps.views.tables.first_state import TableSources, begin_table, load_listed_state
 from fluvial.stream_apps.views.tables.stored import StoredTable
 from fluvial.stream_apps.views.workspace import open_workspace
 from fluvial.transport.admin import KafkaAdmin, TopicShape, partitions_of
@@ -115,6 +117,8 @@ class TableReader:
         self._erased = NOTHING_ERASED
         self._rebuilds: list[StageRebuilds] = []
         self._follower: ComponentFollower
+        self._store: CheckpointStore
+        self._first_offsets: FirstOffsets | None = None
         # By partition: the newest checkpoint with its offset in the checkpoint topic, and what `read` has made of it.
         self._checkpointed: dict[int, tuple[int | None, TablePartition]] = {}
         self._current: dict[int, TablePartition] = {}
@@ -146,7 +150,7 @@ class TableReader:
     def read_checkpoints(self) -> dict[int, TablePartition]:
         """Return all partitions as their newest checkpoints have them, without comparing these with declaration and log.
 
-        A partition without one is empty, at the offset where a worker would begin.
+        A partition without one has the state with which a worker would begin; see `first_state`.
         """
         checkpoint_ends = self._follow_deployment()
         stored = self._follower.poll(checkpoint_ends, self.check)
@@ -190,6 +194,7 @@ class TableReader:
         if (shapes, control_ends) != (self._shapes, self._control_ends):
             self._checkpointed.clear()
             self._current.clear()
+            self._first_offsets = None
             self._read_deployment(shapes[self._topic].partitions)
             self._follower = self._open_follower(counts[self._checkpoint_topic])
             self._shapes = shapes
@@ -202,6 +207,7 @@ class TableReader:
             settings.kafka, self._checkpoint_topic, partitions, storage=open_storage(settings, self._admin)
         )
         store.segments.keep = partial(cache_segment, settings.worker)
+        self._store = store
         read = partial(read_topic, settings.kafka, self._checkpoint_topic)
         rebuild = self.deployment.rebuilds.get(self._step.name)
         topics = [self._topic, *([seed_name(self._topic, rebuild.seed)] if rebuild else [])]
@@ -220,12 +226,41 @@ class TableReader:
 
     def _restore(self, number: int, candidates: Sequence[StoredComponent]) -> TablePartition:
         table = open_table(self._step.table, self._workspace, number)
-        if not candidates:
+        if candidates:
+            snapshot = self._follower.load(number % self._shapes[self._checkpoint_topic].partitions, candidates)
+        elif not (snapshot := self._find_first_state(number)):
             return TablePartition(table, self._rebuilds[number].first_offset(self._step.name))
-        snapshot = self._follower.load(number % self._shapes[self._checkpoint_topic].partitions, candidates)
         component = snapshot["components"][self._step.name]
         table.restore(component["arrays"])
         return TablePartition(table, component["next_offset"], snapshot)
+
+    def _find_first_state(self, number: int) -> dict[str, Any]:
+        """Return a snapshot of a partition without a checkpoint. It is empty if the log is whole, or a seed is missing."""
+        step = self._step
+        rebuilds = self._rebuilds[number]
+        if listed := load_listed_state(self._store, step, number, self._shapes[self._topic].id, rebuilds):
+            component, shape = listed
+            return {"topic_id": shape.id, "partitions": shape.partitions, "components": {step.name: component}}
+        [log_start] = self._admin.first_offsets([(self._topic, number)]).values()
+        if not log_start or rebuilds.list_missing_seeds(None):
+            return {}
+        if self._first_offsets is None:
+            self._first_offsets, _ = read_table_offsets(self._settings, {self._topic: self._plan}, self.deployment)
+        place = StateId(self._topic, number, self._settings.worker.generation)
+        checkpoint = self._store.load([place]).get(place) or {}
+        sources = TableSources(
+            step,
+            number,
+            self._workspace,
+            StageRebuilds(self._plan, number, self.deployment, first_offsets=self._first_offsets),
+            log_start,
+            load_checkpoint=lambda: checkpoint,
+            list_schema_ids=partial(self._registry.list_schema_ids, self._topic),
+            report_progress=self.check,
+        )
+        # A worker may have stored the table a moment ago, and dropped the copies.
+        own_state = rebuilds.current_components(checkpoint).get(step.name) if checkpoint else None
+        return {**checkpoint, "components": {step.name: begin_table(sources, own_state)}}
 
     def _require_unchanged(self, partition: TablePartition, end_offset: int) -> None:
         name = self._step.table.name

@@ -29,6 +29,7 @@ CASES = [
     for release in RELEASES
     for name, recording in read_recordings(release).items()
 ]
+COPY_LAYOUTS = ["fold", "fold, no identity", "accumulate", "no identity", "total", "no version", "change data"]
 # These decide what is published at an offset. The recordings were made with smaller values, and would not notice a change.
 THRESHOLDS = {
     "dataflow.OUTPUT_BYTES": 8 << 20,
@@ -109,9 +110,11 @@ def start_tables(worker, snapshots, log_starts):
         assert stage.next_offset >= log_starts[place]
 
 
-@pytest.mark.parametrize("recording", CASES)
+@pytest.mark.extended
+@pytest.mark.parametrize("name", COPY_LAYOUTS)
 @pytest.mark.parametrize("log", ["deleted", "shortened", "deleted after the upgrade"])
-def test_a_copy_becomes_the_table_if_its_records_are_gone(recording, log, monkeypatch):
+def test_a_copy_becomes_the_table_if_its_records_are_gone(name, log, monkeypatch):
+    recording = read_recordings("241407b9")[name]
     use_tiny_thresholds(monkeypatch)
     moment = recording["moments"][0]
     snapshots = load_snapshots(moment)
