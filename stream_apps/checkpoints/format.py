@@ -26,8 +26,8 @@ FORMAT = 2
 _MAGIC = b"FLCP"
 _HEAD = struct.Struct(">4sH16s")
 _DTYPES = {"<i8": 8, "<f8": 8, "|u1": 1}
-# A worker of 0.3 would drop stored tables, and continue views without their rows. It takes another format for damage, and starts
-# anew. But it stops at the checkpoint of another topic, whose name it prints.
+# A worker of 0.3 would drop stored tables, and continue views without their files. It takes another format for damage, and
+# starts anew. But it stops at the checkpoint of another topic, whose name it prints.
 _TABLES_NOTICE = " with stored tables: upgrade this worker"
 _HINT = "no action needed: an older checkpoint or the log is used instead"
 
@@ -103,7 +103,8 @@ def pack_manifest(m: Manifest) -> bytes:
         for name, arrays in m.arrays.items()
     }
     values = dict(m.values)
-    if "topic" in values and any(name.startswith("table:") for name in m.arrays):
+    is_beyond_0_3 = any(name.startswith("table:") or ":files" in arrays for name, arrays in m.arrays.items())
+    if is_beyond_0_3 and "topic" in values:
         values["topic"] += _TABLES_NOTICE
     text = json.dumps([m.next_offset, values, components], separators=(",", ":")).encode()
     body = bytes(cramjam.zstd.compress(text, level=1))

@@ -13,6 +13,7 @@ from support.trials.plain_producer import AvroProducer
 
 RIDES = "rides"
 RIDERS = "riders"
+TOLLS = "tolls"
 RIDER_COUNT = 500
 CITIES = ("Berlin", "Hamburg", "Munich", None)
 # Each change of a rider moves all of their rides, so there are fewer changes than rides.
@@ -45,7 +46,7 @@ SELECT site, date_trunc('hour', event_time) AS hour, count(*) AS readings, max(v
 
 def fill_reference(reference: ViewReference, events: Mapping[str, Sequence[Event]]) -> None:
     """Add the records that the views read. ``events`` are by topic."""
-    for topic in (RIDES, RIDERS, "iot.readings"):
+    for topic in (RIDES, RIDERS, "iot.readings", *events.keys() & {TOLLS}):
         records = pa.Table.from_pylist(list(events[topic]))
         times = records["event_time"].cast(pa.timestamp("ms", "UTC"))
         records = records.drop_columns("event_time")

@@ -14,6 +14,8 @@ from fluvial.operations.audit.ledger import read_ledger
 from fluvial.operations.rebuild.deployed import read_deployed
 from fluvial.settings import Settings
 from fluvial.stream_apps.loading import load_catalog
+from fluvial.stream_apps.shared_state import SHARES
+from fluvial.stream_apps.views.plan.nodes import SHUFFLE
 from fluvial.transport.admin import admin_client
 from fluvial.transport.deployment import read_deployment
 from fluvial.transport.groups import GroupProgress
@@ -21,7 +23,7 @@ from support.all_tables import EXAMPLES, expected_tables
 from support.commands import environment
 from support.deployment import configured
 from support.programs import FLUVIAL
-from support.trials import rides, visits
+from support.trials import rides, tolls, visits
 from support.trials.convergence import RULES, ConvergenceTrial, Size
 from support.trials.plain_producer import PlainProducer
 from support.trials.trial import START_SECONDS
@@ -33,6 +35,7 @@ OLD_PINGS = 63_000
 NEW_PINGS = 21_000
 # So many that the views have segments.
 OLD_RIDES = 10_000
+TABLES = rides.TABLES + tolls.TABLE
 VIEWS = (
     rides.VIEWS
     + """
@@ -54,14 +57,18 @@ class UpgradeTrial(ConvergenceTrial):
         version = subprocess.check_output([old_program, "--version"], text=True)
         self._is_version_0_1 = " 0.1." in version
         self._had_views = not self._is_version_0_1 and " 0.2." not in version
-        self._rides_file = self._write_declaration("rides.sql", rides.TABLES + (VIEWS if self._had_views else ""))
+        self._rides_file = self._write_declaration(
+            "rides.sql", TABLES + (VIEWS + tolls.VIEWS if self._had_views else "")
+        )
         self._rides: rides.RideProducer
+        self._tolls: tolls.TollProducer
+        self._old_environment: dict[str, str] = {}
         self._old_log_lengths: dict[str, int] = {}
         self._visits_file = self._write_declaration("visits.py", visits.DECLARATION)
         self._pings: visits.VisitProducer
 
     def run_phases(self, stack: ExitStack) -> None:
-        """Let the old version compute rows, upgrade it, send late events for these rows, and add views. All must equal SQL."""
+        """Let the old version compute rows, upgrade it, send late events for these rows, and change views. All must equal SQL."""
         self._separate(stack)
         old_traffic = self._run_old_version(stack)
         self._end_phase("old version at work")
@@ -84,12 +91,19 @@ class UpgradeTrial(ConvergenceTrial):
         self._pings.send(visits.PINGS, self._pings.sent[visits.PINGS][-1] | {"event_time": int(time.time() * 1000)})
         self._pings.send_pings(NEW_PINGS)
         self._pings.revisit(30)
+        if self._had_views:
+            self._require_shared_tables()
+            self._require_refusal_of_unstored_column()
+            self._require_refusal_by_old_worker()
         self._add_views()
+        if self._had_views:
+            self._start_service(self.workers[0])
 
         self._rides.stop()
+        self._tolls.stop()
         self._finish_sending(producer)
         events = {topic: [*old_traffic.sent.get(topic, ()), *sent] for topic, sent in producer.sent.items()}
-        events |= self._pings.sent | self._rides.sent
+        events |= self._pings.sent | self._rides.sent | self._tolls.sent
         self._require_convergence(events, expected_tables(events) | visits.expected_visit_tables(events))
         self._require_equal_views(events)
         if not any(line.forgets_from for line in read_ledger(self.settings, self.catalog)):
@@ -100,16 +114,58 @@ class UpgradeTrial(ConvergenceTrial):
         self._pings = visits.VisitProducer(settings, load_catalog(settings), random.Random(self.rng.random()), first_ms)
         self._pings.send_pings(OLD_PINGS)
 
+    def _require_shared_tables(self) -> None:
+        readers = {(view.name, topic) for view in self.catalog.views for topic in view.table_topics.values()}
+
+        def list_copies() -> list[str]:
+            return [
+                f"{view} in {place}"
+                for place, manifest in read_deployed(self.settings, {topic for _, topic in readers}).manifests.items()
+                for view, component in manifest.values["components"].items()
+                if (view, place.topic) in readers and SHARES not in component
+            ]
+
+        if not self.wait_until(lambda: not list_copies(), self.size.converge_seconds):
+            self.add_violation(f"views keep their copies: {list_copies()}")
+        self._end_phase("copies converted")
+
+    def _require_refusal_by_old_worker(self) -> None:
+        """It takes the place of the first new worker, which stays stopped."""
+        self.stop(self.workers[0])
+        command = [self._old_program, "worker"]
+        outcome = subprocess.run(
+            command,
+            env=self._old_environment,
+            cwd=self.folder,
+            capture_output=True,
+            text=True,
+            timeout=START_SECONDS,
+            check=False,
+        )
+        if outcome.returncode != 1 or "upgrade this worker" not in outcome.stderr:
+            self.add_violation(f"the old worker has not refused the new checkpoints: {outcome.stderr[-1000:]}")
+        self._wait_for_progress()
+
+    def _require_refusal_of_unstored_column(self) -> None:
+        plan = self.commands.run("plan").out
+        if re.findall(r"older values of (\S+), which is complete after 2", plan) != ["tolls.plate"] or "up to" in plan:
+            self.add_violation(f"`fluvial plan` does not say what the tables lack: {plan}")
+        self._write_declaration("rides.sql", TABLES + VIEWS + tolls.VIEWS + tolls.PLATE_VIEW)
+        refusal = self.commands.run("apply", "--yes", code=1)
+        self._write_declaration("rides.sql", TABLES + VIEWS + tolls.VIEWS)
+        if "cannot add plates" not in refusal.err:
+            self.add_violation(f"a view over a column without its history was not refused: {refusal}")
+
     def _add_views(self) -> None:
         """One of them reads a topic with the events of the old version's time."""
-        self._write_declaration("rides.sql", rides.TABLES + VIEWS + ADDED_VIEW)
+        self._write_declaration("rides.sql", TABLES + VIEWS + ADDED_VIEW + tolls.LATER_VIEWS)
         self.processes.add("apply", (FLUVIAL, "apply", "--yes"), self.commands.environment)
         self.processes.by_name["apply"].finishes = True
         self.processes.start("apply")
         if not self.wait_for_exit("apply", self.size.converge_seconds):
             self.add_violation(f"I6: `fluvial apply` has not finished: {self.processes.last_log_lines('apply')}")
         rebuilt = read_deployment(self.settings).rebuilds.keys() & {view.name for view in self.catalog.views}
-        if rebuilt:
+        if rebuilt - {tolls.CHANGED_VIEW}:
             self.add_violation(f"views of the old version were rebuilt: {sorted(rebuilt)}")
         self._end_phase("views added")
 
@@ -124,6 +180,8 @@ class UpgradeTrial(ConvergenceTrial):
         settings = configured(self.settings, worker={"declarations": files}, cassandra={"bulk_load": False})
         # Importing this version has told numba where its own kernels are.
         variables = {name: value for name, value in environment(settings).items() if "NUMBA_CACHE" not in name}
+        variables = {name: value for name, value in variables.items() if not name.startswith("FLUVIAL_STORAGE")}
+        self._old_environment = variables
         subprocess.run([self._old_program, "init", "--quiet"], env=variables, cwd=self.folder, check=True)
         producer = PlainProducer(
             self.settings, load_catalog(self.settings), SHIPPED_TOPICS, random.Random(self.rng.random())
@@ -160,16 +218,18 @@ class UpgradeTrial(ConvergenceTrial):
 
     def _start_rides(self, stack: ExitStack, settings: Settings) -> None:
         self._rides = rides.RideProducer(settings, load_catalog(settings), random.Random(self.rng.random()), 0.1)
+        self._tolls = tolls.TollProducer(settings, load_catalog(settings), random.Random(self.rng.random()))
         now_ms = int(time.time() * 1000)
-        for time_ms in range(now_ms - HOUR_MS, now_ms, HOUR_MS // OLD_RIDES):
-            self._rides.advance(time_ms)
-        stack.callback(self._rides.stopped.set)
-        self._rides.start()
+        for producer in (self._rides, self._tolls):
+            for time_ms in range(now_ms - HOUR_MS, now_ms, HOUR_MS // OLD_RIDES):
+                producer.advance(time_ms)
+            stack.callback(producer.stopped.set)
+            producer.start()
 
     def _delete_processed_rides(self, settings: Settings) -> None:
         """Do what retention does to tables and shuffles, so that only the old version's checkpoints have the history."""
-        tables = [settings.kafka.topic(name) for name in (rides.RIDES, rides.RIDERS)]
-        topics = [*tables, *(view.shuffle_topic for view in load_catalog(settings).views)]
+        tables = [settings.kafka.topic(name) for name in (rides.RIDES, rides.TOLLS, rides.RIDERS)]
+        topics = [*tables, *(view.shuffle_topic for view in load_catalog(settings).views if SHUFFLE in view.topics)]
 
         def list_checkpointed() -> list[TopicPartition]:
             return [
@@ -180,8 +240,8 @@ class UpgradeTrial(ConvergenceTrial):
 
         def has_stored_history() -> bool:
             positions = list_checkpointed()
-            ride_count = sum(position.offset for position in positions if position.topic == tables[0])
-            return ride_count >= OLD_RIDES and {position.topic for position in positions} == set(topics)
+            event_count = sum(position.offset for position in positions if position.topic in tables[:2])
+            return event_count >= 2 * OLD_RIDES and {position.topic for position in positions} == set(topics)
 
         assert self.wait_until(has_stored_history, self.size.converge_seconds)
         admin = admin_client(settings.kafka)

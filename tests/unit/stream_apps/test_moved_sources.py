@@ -27,11 +27,11 @@ async def assign_refunds(places, record):
     manifest = pack_manifest(Manifest(5, {"components": {"shops": {"generation": 0}}}, {}))
     records = [StoredRecord(0, offset, manifest_key(place, "a", 0), manifest) for offset, place in enumerate(places)]
     store = CheckpointStore(KafkaSettings(), "checkpoints", 1, lambda spans: iter(records))
-    writer = mock.Mock(store=store, id_of=lambda tp: StateId(*tp, record.worker_generation))
+    writer = mock.Mock(store=store, publisher=mock.AsyncMock(), id_of=lambda tp: StateId(*tp, record.worker_generation))
     deployment = Stages(Declaration.from_sql(SQL)).deployment
     settings = WorkerSettings(generation=record.worker_generation)
     factory = StageFactory(settings, deployment.plans, {"refunds": mock.Mock()}, {"refunds": 2}, record)
-    assignment = Assignment({}, mock.Mock(), KafkaSettings(), factory, writer, mock.Mock(), None)
+    assignment = Assignment({}, mock.Mock(should_stop=False), KafkaSettings(), factory, writer, mock.Mock(), None)
     await assignment.update(frozenset([TP("refunds", 0)]))
     return assignment.states
 
