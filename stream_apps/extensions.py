@@ -16,6 +16,9 @@ class WorkerExtension:
     def wake_for(self, stage: PartitionStage) -> None:
         """Start the work that is due in a stage which was assigned or flushed, or has processed a batch."""
 
+    async def before_batch(self, stage: PartitionStage) -> None:
+        """Apply backpressure before a batch is admitted. The wait must end when the flow stops."""
+
     def on_batch(self, stage: PartitionStage) -> None:
         """Note that a stage has processed a batch."""
 

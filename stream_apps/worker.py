@@ -28,6 +28,7 @@ from fluvial.stream_apps.checkpoints.removal import GRACE_SECONDS, SWEEP_SECONDS
 from fluvial.stream_apps.checkpoints.store import CheckpointStore, checkpoint_topic
 from fluvial.stream_apps.encoding import TopicEncoders, encode_output
 from fluvial.stream_apps.extensions import WorkerExtension
+from fluvial.stream_apps.file_waits import use_waiter
 from fluvial.stream_apps.gap_hint import GapAdvisor
 from fluvial.stream_apps.hand_over import HandOver, PartitionDroppedError
 from fluvial.stream_apps.operators.flush import Flush, FlushReason
@@ -38,6 +39,7 @@ from fluvial.stream_apps.stage import PartitionStage
 from fluvial.stream_apps.stage_factory import StageFactory
 from fluvial.stream_apps.tasks.catch_up import CatchUpReader
 from fluvial.stream_apps.tasks.checkpoint_writer import CheckpointWriter
+from fluvial.stream_apps.tasks.file_retries import BatchFileWaiter
 from fluvial.stream_apps.tasks.topic_guard import CHECK_SECONDS, TopicGuard
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
 from fluvial.transport.app import BatchApp, BatchTopic
@@ -215,7 +217,7 @@ class Worker:
                 continue
             if self._guard is not None:
                 self._guard.note_fetched(batch)
-            await self._admission.admit(batch)
+            await self._admit(state, batch)
             if state.can_join(batch, FETCH_BYTES):
                 # One by one, small batches would take longer than the worker has, and it would stay behind.
                 state.waiting.append(batch)
@@ -223,6 +225,11 @@ class Worker:
             else:
                 state.waiting = [batch]
                 self._start(state, state.waiting, state.stage.process)
+
+    async def _admit(self, state: PartitionState, batch: FetchedBatch) -> None:
+        for extension in self._extensions:
+            await extension.before_batch(state.stage)
+        await self._admission.admit(batch)
 
     async def _handle(self, state: PartitionState, batches: list[FetchedBatch], process: _Process) -> None:
         """Process admitted batches as one, and publish their output."""
@@ -275,7 +282,7 @@ class Worker:
     async def _catch_up_batch(self, batch: FetchedBatch) -> None:
         """Process a batch with the pipelines that are behind. It takes turns with live batches for the partition's lock."""
         if state := self._states.get(TP(batch.topic, batch.partition)):
-            await self._admission.admit(batch)
+            await self._admit(state, batch)
             # Not awaited directly: cancelling it would leave the state ahead of the published output.
             await asyncio.wait([self._start(state, [batch], state.stage.catch_up)])
 
@@ -302,7 +309,8 @@ class Worker:
         span = self._start_span(batch, records) if self._traces.on else None
         stage.report_progress = partial(self._note_progress, stage, self.clients.clock())
         try:
-            out = process(records, batch.log_end)
+            with use_waiter(BatchFileWaiter(self.app, stage.report_progress)):
+                out = process(records, batch.log_end)
             output = self._encode(stage, out)
         except BaseException as e:
             _BatchOutput([], span).done(e)

@@ -51,6 +51,7 @@ class WorkerMetrics:
     wall: Callable[[], float] = time.time
     clock: Callable[[], float] = time.monotonic
     split_keys: Callable[[], Iterable[MetricFamily]] = list
+    view_cache: Callable[[], Iterable[MetricFamily]] = list
     batch_records: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_RECORDS))
     batch_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_BATCH_SECONDS))
     publish_seconds: ArrayHistogram = field(default_factory=lambda: ArrayHistogram(metrics.WORKER_PUBLISH_SECONDS))
@@ -182,6 +183,7 @@ class WorkerMetrics:
             metrics.OPEN_WINDOWS: {},
             metrics.JOIN_EVENTS: {},
             metrics.VIEW_BYTES: {},
+            metrics.TABLE_BYTES: {},
             metrics.LEFT_OUT: {},
         }
         unrepaired: dict[tuple[str, ...], float] = {}
@@ -201,7 +203,8 @@ class WorkerMetrics:
                 unrepaired[(pipeline,)] = unrepaired.get((pipeline,), 0) + counted.get("repair_pending", 0)
             for metric, owner, value in s.gauges:
                 totals = gauges.setdefault(metric, {})
-                totals[(owner,)] = totals.get((owner,), 0) + value
+                labels = (owner.partition(":")[2] if metric is metrics.TABLE_BYTES else owner,)
+                totals[labels] = totals.get(labels, 0) + value
         yield MetricFamily(metrics.WATERMARK, marks)
         yield MetricFamily(metrics.EVENT_TIME_LAG, lags)
         yield MetricFamily(metrics.SKIPPED, skipped)
@@ -209,6 +212,7 @@ class WorkerMetrics:
         yield MetricFamily(metrics.LEDGER_DIFFERENCE, off)
         yield _collect_view_lags(seen.values(), now)
         yield from self.split_keys()
+        yield from self.view_cache()
         yield from (MetricFamily(metric, totals) for metric, totals in gauges.items())
         yield MetricFamily(metrics.REPAIR_PENDING, unrepaired)
         yield MetricFamily(metrics.ALERT_CORRECTIONS, {(): sum(s.pending_corrections for s in seen.values())})

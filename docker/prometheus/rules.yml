@@ -96,6 +96,13 @@ groups:
         annotations:
           summary: "{{ $labels.pipeline }} does not run, and is {{ $value }} offsets behind."
           do: "The log of the worker and fluvial doctor say why. Run it before its records expire, or use fluvial apply --drop-removed."
+      - alert: FluvialCacheTooSmall
+        expr: increase(fluvial_cache_fetched_bytes_total[10m]) > 2 * fluvial_cache_limit_bytes
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} keeps fetching more files than its cache holds."
+          do: "That is normal in a backfill. Otherwise raise worker.view_disk_mb, free space on its disk, or add workers."
       - alert: FluvialWatermarkBehind
         expr: max by (topic) (fluvial_event_time_lag_seconds) > 900
         for: 5m

@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from faust.types import TP
 
-from fluvial.errors import FluvialError, StorageError
+from fluvial.errors import FluvialError, LostStateError, StorageError
 from fluvial.stream_apps.checkpoints.store import MAX_ATTEMPTS, NEWEST_MS, CheckpointStore, StateId, contested_error
 from fluvial.stream_apps.partition_state import PartitionState
 from fluvial.stream_apps.worker_metrics import WorkerMetrics
@@ -70,6 +70,8 @@ class CheckpointWriter:
                 await self.write_each(worth_a_checkpoint(self.states()))
             else:
                 return
+        except LostStateError as e:  # no later checkpoint would succeed
+            await asyncio.shield(self.app.fail_stop(e))
         except FluvialError as e:
             # A checkpoint is a cache: without a new one, recovery only takes longer.
             log.warning("cannot write a checkpoint: %s", e)

@@ -7,6 +7,7 @@ since the last refresh decides. So all workers publish the same changes with the
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from typing import Self
 
@@ -24,6 +25,7 @@ from fluvial.stream_apps.shared_state import SOURCE
 from fluvial.stream_apps.views.alert_timing import AlertTimer
 from fluvial.stream_apps.views.alerts import ViewAlerts
 from fluvial.stream_apps.views.dataflow import Dataflow
+from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.marks import REFRESH_HEADER, AlertMark, mark_record, read_memory_limit, with_memory_limit
 from fluvial.stream_apps.views.plan.duckdb_version import require_same_duckdb
 from fluvial.stream_apps.views.plan.nodes import SHUFFLE, SIGN, Exchange
@@ -110,8 +112,9 @@ class ViewOperator(Operator):
         assert self.fork is not None
         if self._differs_from == source.generation:
             return False
-        if self.fork.has_same_rows(source.table, self.dataflow.projection.compared):
-            return True
+        with self._naming_lost_files():
+            if self.fork.has_same_rows(source.table, self.dataflow.projection.compared):
+                return True
         self._differs_from = source.generation
         return False
 
@@ -134,14 +137,19 @@ class ViewOperator(Operator):
             ViewResourceError: memory or disk do not suffice.
         """
         try:
-            self._process(flow)
+            with self._naming_lost_files():
+                self._process(flow)
+                is_behind = not flow.is_backlog and self.dataflow.is_behind
         except ViewResourceError as error:
             place = f"{self._context.plan.topic}[{self._context.partition}]"
             raise ViewResourceError(
                 f"cannot compute view {self.name} in {place}: {error.message}", hint=error.hint
             ) from None
-        if not flow.is_backlog and (self._is_rested or self.dataflow.is_behind):
+        if not flow.is_backlog and (self._is_rested or is_behind):
             self._request_refresh(flow.output)
+
+    def _naming_lost_files(self) -> AbstractContextManager[None]:
+        return naming_lost_files(self.name, self._context.plan.topic, self._context.partition)
 
     def _process(self, flow: Flow) -> None:
         if self.shares is not None:
@@ -393,11 +401,13 @@ class ViewOperator(Operator):
         self._counts = Counter(dict(zip(_OUTCOMES, counts, strict=True)))
         if self._alerts is not None:
             self._alerts.restore(arrays)
-        self.dataflow.restore(part_of("nodes", arrays))
+        with self._naming_lost_files():
+            self.dataflow.restore(part_of("nodes", arrays))
         if self._declared_table is None:
             self._receiver.restore(part_of("input", arrays))
         elif self.fork is not None:
-            self._restore_fork(self.fork, arrays)
+            with self._naming_lost_files():
+                self._restore_fork(self.fork, arrays)
 
     def _restore_fork(self, fork: StoredTable, arrays: Arrays) -> None:
         if fork_arrays := part_of(SOURCE, arrays):

@@ -1,4 +1,4 @@
-"""What views add to a worker: they write their marks early, and need quicker fetches."""
+"""What views add to a worker: they write their marks early, need quicker fetches, and have a disk cache."""
 
 import asyncio
 from functools import partial
@@ -24,7 +24,7 @@ FLUSH_SECONDS = 0.1
 
 
 class ViewTasks(WorkerExtension):
-    """It changes nothing in a worker without views."""
+    """It changes nothing in a worker without views and tables."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -36,8 +36,23 @@ class ViewTasks(WorkerExtension):
             worker.max_in_flight = min(worker.max_in_flight, RECORDS_IN_FLIGHT_PER_PARTITION * partitions)
             worker.app.fetch_options = FetchOptions(FETCH_BYTES, longest_wait_ms=LONGEST_WAIT_MS)
             worker.app.task(self._early_flush.serve)
+        self._cache_tasks = None
+        if self._has_views or any(plan.tables for plan in worker.factory.plans.values()):
+            from fluvial.stream_apps.views.cache_tasks import CacheTasks  # loads DuckDB and Arrow
+
+            self._cache_tasks = CacheTasks(worker)
+
+    async def on_assigned(self) -> None:
+        if self._cache_tasks is not None:
+            await self._cache_tasks.on_assigned()
+
+    async def before_batch(self, stage: PartitionStage) -> None:
+        if self._cache_tasks is not None and (stage.plan.views or stage.plan.tables):
+            await self._cache_tasks.wait_for_room()
 
     def on_batch(self, stage: PartitionStage) -> None:
+        if self._cache_tasks is not None:
+            self._cache_tasks.checkpoint_if_needed()
         if _has_live_dirty_views(stage):
             self._early_flush.fire()
 

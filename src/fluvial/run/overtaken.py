@@ -4,6 +4,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from fluvial.errors import FluvialError, LostStateError
 from fluvial.operations.rebuild.services import settings_without
 from fluvial.plan.graph import Catalog
 from fluvial.settings import Settings
@@ -16,19 +17,32 @@ T = TypeVar("T")
 
 async def run_without_overtaken(
     settings: Settings, catalog: Catalog, service: Callable[[Settings], Awaitable[T]]
-) -> tuple[T, MissingOffsetsError | None]:
-    """Run a service with a worker. Whenever the worker lacks records, run it again without what needs them.
+) -> tuple[T, FluvialError | None]:
+    """Run a service with a worker. Whenever the worker lacks records or a file, run it again without what needs them.
 
     Return its result, and the first such error.
 
     Raises:
-        MissingOffsetsError: nothing can go on.
+        MissingOffsetsError, LostStateError: nothing can go on.
     """
-    first_error = None
     retried_tables: set[str] = set()
+    first_error: FluvialError | None = None
+    retried_losses: set[str] = set()
     while True:
         try:
             return await service(settings), first_error
+        except LostStateError as error:
+            # The file may only have been in the cache, or a successor may have replaced it while this worker was suspended.
+            if error.owner is None or error.message not in retried_losses:
+                log.warning("Starting again from the last checkpoints: %s", error.message)
+                retried_losses.add(error.message)
+                continue
+            remaining = settings_without(settings, catalog, [error.owner])
+            if remaining is None or remaining.worker.pipelines == settings.worker.pipelines:
+                raise
+            log.error("Continuing with only %s: %s", remaining.worker.pipelines, error)
+            settings = remaining
+            first_error = first_error or LostStateError(error.message, hint=error.hint, owner=error.owner)
         except MissingOffsetsError as error:
             if tables := _find_recoverable_tables(settings, catalog, error) - retried_tables:
                 log.warning("Starting again, because views may have the deleted records: %s", error.message)

@@ -66,9 +66,12 @@ class WorkerSettings(Section):
         "event would have closed it; 0: only by the pipeline's idle timeout",
     )
     view_cache_dir: str = Field(
-        "", description="directory in which views cache their rows; empty: that for temporary files"
+        "",
+        description="directory in which the files of tables and views are cached, also across restarts; empty: a temporary one",
     )
-    view_disk_mb: int = Field(50_000, ge=1, description="the most that the views of one worker store there")
+    view_disk_mb: int = Field(
+        50_000, ge=1, description="size of that cache for one worker, beyond which it evicts files"
+    )
     view_memory_mb: int = Field(1024, ge=256, description="the most memory of the views of one worker")
 
 

@@ -259,11 +259,15 @@ class DiskCache:
                 self.uploaded.pop(self.uploaded.oldest)
 
     def save(self) -> None:
-        """Leave the uploaded files to the next worker, if the folder is persistent."""
+        """Give up all copies of uploaded files. If the folder is persistent, leave the packed ones to the next worker."""
         self.folder.release_leftovers()
         with self._lock:
             self._drop_removed()
             copies = list(self.uploaded.copies.values())
+            # The process may outlive its worker, and would not learn of an erasure.
+            for tier in self._tiers:
+                for entry in [entry for entry in tier.copies if entry.stored_file is not None]:
+                    tier.pop(entry)
         with suppress(OSError):
             self.folder.leave_behind([copy.path for copy in copies if isinstance(copy, PackedFile)])
 

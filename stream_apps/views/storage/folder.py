@@ -60,7 +60,8 @@ class CacheFolder:
             # A shared lock, because workers that start together don't know yet which of them gets which partition.
             if _try_lock(folder, fcntl.LOCK_SH, self._leftover_locks):
                 self._leftovers |= {path.suffix[1:]: path for path in folder.glob("*.*")}
-        (self.path / _PERSISTENT).touch()
+        with suppress(OSError):  # the disk is full, or the folder was deleted
+            (self.path / _PERSISTENT).touch()
 
     def take_leftover(self, key: str) -> Path | None:
         """Link the reserved file whose name ends with a key into this folder, if there is one."""

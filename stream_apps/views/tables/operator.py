@@ -2,9 +2,11 @@
 
 from typing import Any, Self
 
+from fluvial.diagnostics import metrics
 from fluvial.plan.digests import Fingerprint
 from fluvial.stream_apps.checkpoints.snapshots import SnapshotBuffer, State
 from fluvial.stream_apps.operators.protocol import Arrays, Flow, Operator, OperatorContext
+from fluvial.stream_apps.views.lost_files import naming_lost_files
 from fluvial.stream_apps.views.plan.step import TableStep
 from fluvial.stream_apps.views.schedule import RefreshSchedule, cut_batch
 from fluvial.stream_apps.views.storage.cache import ViewResourceError
@@ -36,10 +38,11 @@ class TableOperator(Operator):
         """
         updates = flow.shared[self.name] = []
         try:
-            for update in apply_parts(self.table, flow, cut_batch(flow, self.schedules)):
-                updates.append(update)
-                self.erasures += update.erased is not None
-                flow.report_progress()
+            with naming_lost_files(self.name, self.table.declared.topic, self.table.partition):
+                for update in apply_parts(self.table, flow, cut_batch(flow, self.schedules)):
+                    updates.append(update)
+                    self.erasures += update.erased is not None
+                    flow.report_progress()
         except ViewResourceError as error:
             table = self.table.declared
             place = f"{table.topic}[{self.table.partition}]"
@@ -59,6 +62,9 @@ class TableOperator(Operator):
 
     def restore(self, arrays: Arrays) -> None:
         self.table.restore(arrays)
+
+    def gauges(self) -> dict[metrics.MetricSpec, float]:
+        return {metrics.TABLE_BYTES: sum(store.size_bytes for store in self.table.stores.values())}
 
     def state_bytes(self) -> int:
         segments = (segment for store in self.table.stores.values() for segment in store.segments)

@@ -395,6 +395,23 @@ tests:
               do: "Run fluvial doctor: it names the cause, and the replay that corrects the rows."
       - {eval_time: 7m, alertname: FluvialSplitKeys}
 
+  - interval: 1m
+    name: a cache thrashes
+    input_series:
+      - {series: 'fluvial_cache_fetched_bytes_total{instance="a"}', values: '0+500x50'}
+      - {series: 'fluvial_cache_fetched_bytes_total{instance="b"}', values: '0+5x50'}
+      - {series: 'fluvial_cache_limit_bytes{instance="a"}', values: '500x50'}
+      - {series: 'fluvial_cache_limit_bytes{instance="b"}', values: '500x50'}
+    alert_rule_test:
+      - {eval_time: 20m, alertname: FluvialCacheTooSmall}
+      - eval_time: 45m
+        alertname: FluvialCacheTooSmall
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "a keeps fetching more files than its cache holds."
+              do: "That is normal in a backfill. Otherwise raise worker.view_disk_mb, free space on its disk, or add workers."
+
   - interval: 30s
     name: workers go on without a view
     input_series:

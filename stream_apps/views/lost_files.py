@@ -1,0 +1,26 @@
+"""Says whose file is missing or damaged, and how to get it back."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from fluvial.errors import LostFileError, LostStateError
+from fluvial.stream_apps.views.plan.step import TABLE_PREFIX
+
+
+@contextmanager
+def naming_lost_files(owner: str, topic: str, partition: int) -> Iterator[None]:
+    """Turn a `LostFileError` into a `LostStateError` of a view, or of ``table:NAME``."""
+    try:
+        yield
+    except LostStateError:
+        raise
+    except LostFileError as error:
+        rebuild = f"`fluvial apply --rebuild {owner}`"
+        if owner.startswith(TABLE_PREFIX):
+            subject = f"table {owner.removeprefix(TABLE_PREFIX)}"
+            hint = f"run `fluvial storage restore BACKUP` and restart the worker, or {rebuild} if its records exist"
+        else:
+            subject = f"view {owner}"
+            hint = f"run {rebuild}, or restore the file and restart the worker"
+        message = f"{subject} cannot continue in {topic}[{partition}]: {error.message}"
+        raise LostStateError(message, hint=hint, owner=owner) from None
